@@ -99,6 +99,7 @@ impl RelayWork {
             drain_timeout: self.options.drain_timeout,
             checkpoint_every: self.options.checkpoint_every,
             status,
+            relay: self.status.clone(),
             seed: self.seeds.fetch_add(1, Ordering::Relaxed),
         }
     }

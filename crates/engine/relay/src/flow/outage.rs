@@ -14,6 +14,8 @@ const DOWN_AFTER: Duration = Duration::from_secs(2);
 /// The time between two probes, the calls that test a sink during an outage. It is short enough to
 /// notice a recovered sink within two seconds.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
+/// When a sink goes down, some calls still succeed for this long after the first one has failed.
+pub(crate) const OUTAGE_ONSET: Duration = Duration::from_secs(1);
 
 /// One sink's outage state. Clones share the state.
 #[derive(Debug, Clone, Default)]

@@ -37,6 +37,8 @@ pub(crate) struct LaneAttempts {
     /// How many events the sink had confirmed at this event's last failure that counted towards
     /// `max_attempts`.
     pub(crate) successes_seen: u64,
+    /// When that failure was.
+    pub(crate) counted_at: Duration,
     /// How many events the sink had confirmed when this event first failed. `None` if that failure
     /// is no sign of an outage, for example because other events of the same call succeeded.
     pub(crate) successes_before: Option<u64>,

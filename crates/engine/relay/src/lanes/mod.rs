@@ -9,6 +9,7 @@ mod take;
 mod waiting;
 
 use std::collections::{HashSet, VecDeque};
+use std::time::Duration;
 
 use hashbrown::HashTable;
 use postrider_core::{AttemptLog, DeadLetterId, Entry, FailedAttempt, Key};
@@ -244,6 +245,12 @@ impl Lanes {
 
     pub(crate) fn key(&self, lane: LaneId) -> &Key {
         self.head(lane).entry.key().expect("what enters a lane has a key")
+    }
+
+    /// Returns whether the lane still exists, and begins with the event that first failed at `time`.
+    pub(crate) fn is_failing_since(&self, lane: LaneId, time: Duration) -> bool {
+        let tries = self.lanes.get(lane.0).map(|lane| &lane.tries);
+        tries.is_some_and(|tries| tries.all > 0 && tries.first_failed_at == time)
     }
 
     pub(crate) fn attempts_mut(&mut self, lane: LaneId) -> &mut LaneAttempts {

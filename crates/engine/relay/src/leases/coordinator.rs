@@ -341,6 +341,7 @@ impl Coordinator {
     }
 
     async fn update_members(&mut self, members: Vec<RelayId>, now: Duration) -> Result<()> {
+        self.status.set_members(&members);
         self.members = members;
         // A relay without partitions always lists them again, because it has no worker that would
         // notice a change.

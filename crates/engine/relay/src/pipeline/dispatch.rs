@@ -10,6 +10,7 @@ use std::time::Duration;
 use postrider_core::{Chain, Record};
 
 use super::Pipeline;
+use super::settle::Cause;
 use crate::lanes::{CallKind, Chains, Item, Origin};
 use crate::window::Seq;
 
@@ -33,7 +34,7 @@ impl Pipeline {
                 let entry = &self.lanes.head(lane).entry;
                 let error = self.publisher.unsendable_error(entry, &*self.context.sink);
                 let jitter = self.backoffs.draw_jitter();
-                self.handle_failure(lane, error, None, jitter);
+                self.handle_failure(lane, error, Cause::Unsendable, jitter);
             }
         }
         if self.phase.is_halting() {

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use postrider_core::{Entry, Error, Event, Notice};
+use postrider_core::{Entry, Error, ErrorKind, Event, Evidence, Notice, lock};
 
 use super::PipelineContext;
 use crate::lanes::{LaneId, Lanes};
 use crate::status::log_limit::LogLimit;
 use crate::status::pause::describe_pause;
-use crate::status::{RecentFailure, SinkState};
+use crate::status::{OldestFailure, RecentFailure, SinkState, StuckEvent};
 
 /// An event's failures are logged from this attempt on, because most problems end within a second.
 pub(super) const LOG_FROM_ATTEMPT: u32 = 4;
@@ -17,9 +17,51 @@ pub(super) const LOG_FROM_ATTEMPT: u32 = 4;
 pub(super) struct FailureLog {
     failures: LogLimit,
     pauses: LogLimit,
+    /// The lane whose event the status shows as the oldest failure, and when it first failed.
+    oldest: Option<(LaneId, Duration)>,
 }
 
 impl FailureLog {
+    /// Shows a lane's first event in the status, unless another has been failing for longer. A
+    /// throttled event is left out, because it only waits for its turn.
+    pub(super) fn show_oldest(
+        &mut self,
+        context: &PipelineContext,
+        lanes: &Lanes,
+        lane: LaneId,
+        error: &Error,
+    ) {
+        if matches!(error.kind(), ErrorKind::Throttled { .. }) {
+            return;
+        }
+        let since = lanes.attempts(lane).first_failed_at;
+        let mut shown = lock(&context.status.oldest_failure);
+        let newest_since = shown.as_ref().map_or(since, |shown| shown.newest_since.max(since));
+        let is_older = self.oldest.is_none_or(|(other, time)| other == lane || since < time);
+        if let Some(shown) = shown.as_mut().filter(|_| !is_older) {
+            shown.newest_since = newest_since;
+            return;
+        }
+        let entry = &lanes.head(lane).entry;
+        let event = StuckEvent {
+            id: entry.event().map(Event::id),
+            key: lanes.key(lane).clone(),
+            partition: context.writer.lease.partition().clone(),
+            position: entry.position().clone(),
+            status: error.evidence().and_then(Evidence::status).map(str::to_owned),
+        };
+        let (may_blame_event, error) = (error.may_blame_event(), error.to_notice());
+        *shown = Some(OldestFailure { event, error, may_blame_event, since, newest_since });
+        self.oldest = Some((lane, since));
+    }
+
+    /// Takes the oldest failure out of the status once its event has left its lane.
+    pub(super) fn clear_oldest(&mut self, context: &PipelineContext, lanes: &Lanes) {
+        if self.oldest.take_if(|(lane, since)| !lanes.is_failing_since(*lane, *since)).is_some() {
+            *lock(&context.status.oldest_failure) = None;
+        }
+    }
+
     /// Shows the failure of a lane's first event in the status. If the sink asked for a long wait,
     /// it also logs that wait.
     pub(super) fn report(

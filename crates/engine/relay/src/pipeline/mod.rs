@@ -45,7 +45,9 @@ use crate::metrics::Labels;
 use crate::options::SinkOptions;
 use crate::reading::{PAGE, Page};
 use crate::shared::Budget;
-use crate::status::{PipelineStatus, RecentDelivery, RecentFailures, RecentOutcomes, SinkState};
+use crate::status::{
+    PipelineStatus, RecentDelivery, RecentFailures, RecentOutcomes, RelayStatus, SinkState,
+};
 use crate::store::ops::{StoreOps, StoreWriter};
 use crate::window::Window;
 use backoffs::Backoffs;
@@ -90,6 +92,8 @@ pub(crate) struct PipelineContext {
     pub(crate) drain_timeout: Duration,
     pub(crate) checkpoint_every: Duration,
     pub(crate) status: Arc<PipelineStatus>,
+    /// The status of the whole relay.
+    pub(crate) relay: RelayStatus,
     pub(crate) seed: u64,
 }
 
@@ -335,6 +339,7 @@ impl Pipeline {
     }
 
     fn report(&mut self, now: Duration) {
+        self.failure_log.clear_oldest(&self.context, &self.lanes);
         let status = &self.context.status;
         status.set_outstanding(self.lanes.len() as u64, now);
         status.set_next_retry(self.next_retry_at(now));

@@ -14,11 +14,9 @@ use postrider_core::{Capabilities, RetryPolicy};
 use tokio_util::sync::CancellationToken;
 
 use crate::flow::circuit::CircuitBreaker;
-use crate::flow::outage::SharedOutage;
+use crate::flow::outage::{OUTAGE_ONSET, SharedOutage};
 use crate::lanes::{Blame, LaneAttempts};
 
-/// When a sink goes down, some calls still succeed for this long after the first one has failed.
-const OUTAGE_ONSET: Duration = Duration::from_secs(1);
 /// Calls that were in flight when a sink went down may still succeed. More confirmations than this
 /// show that the sink is up, however many events its limits allow in flight.
 const MAX_ONSET_RECORDS: usize = WINDOW_RECORDS / 16;

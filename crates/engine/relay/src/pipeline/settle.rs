@@ -7,16 +7,17 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use postrider_core::{
-    Attempt, AttemptLog, Control, DeadLetterState, Entry, Error, ErrorKind, Jitter, Key,
+    Attempt, AttemptLog, Control, DeadLetterState, Entry, Error, ErrorKind, Event, Jitter, Key,
     NewDeadLetter, OnFailure, Reaction, Result, Timestamp, react,
 };
 
 use super::failure_log::find_trace_id;
 use super::publisher::CallResult;
-use super::{DrainReason, Exit, Pipeline};
+use super::{DrainReason, Exit, Pipeline, PipelineContext};
 use crate::call::settle_chain;
 use crate::flow::circuit::Failure;
-use crate::lanes::{CallKind, Item, LaneId, Origin};
+use crate::flow::outage::OUTAGE_ONSET;
+use crate::lanes::{Blame, CallKind, Item, LaneId, Origin};
 use crate::metrics::count_failures;
 use crate::status::{RecentDelivery, SinkState};
 use crate::store::ops::StoreOp;
@@ -25,6 +26,20 @@ use crate::window::RecordState;
 /// The lists of failed attempts that the lanes keep may take the pipeline's memory budget divided
 /// by this number.
 const LOG_SHARE: usize = 4;
+/// The longest wait between two attempts of a refused event. A relay gives way only after a failure
+/// that follows its peer's success.
+const LONGEST_DOUBT_WAIT: Duration = Duration::from_secs(6);
+
+/// Where a failure comes from.
+#[derive(Clone, Copy)]
+pub(super) enum Cause {
+    /// The sink was called. `successes_before` is the number of events that it has confirmed so
+    /// far, or `None` if the failure is no sign of an outage, as when other events of the call
+    /// succeeded.
+    Sink { successes_before: Option<u64> },
+    /// The event is malformed or too large, and was not sent.
+    Unsendable,
+}
 
 impl Pipeline {
     /// Applies the outcomes of one call.
@@ -79,7 +94,11 @@ impl Pipeline {
             let jitter = if is_throttled { *shared.get_or_insert(own) } else { own };
             self.context.status.failures.fetch_add(1, Ordering::Relaxed);
             count_failures(&self.context.labels, &self.context.writer.consumer, error.kind(), 1);
-            self.handle_failure(lane, error, successes_before, jitter);
+            if self.lanes.attempts(lane).all == 0 {
+                let id = self.lanes.head(lane).entry.event().map(Event::id);
+                self.context.outcomes.record_new_failure(id, now);
+            }
+            self.handle_failure(lane, error, Cause::Sink { successes_before }, jitter);
         }
     }
 
@@ -134,18 +153,19 @@ impl Pipeline {
         left
     }
 
-    /// Retries, parks or halts after a failure of a lane's first event. `successes_before` is the
-    /// number of events that the sink has confirmed so far, or `None` if the failure is no sign of
-    /// an outage, as when other events of the call succeeded.
+    /// Retries, parks or halts after a failure of a lane's first event.
     pub(super) fn handle_failure(
         &mut self,
         lane: LaneId,
         error: Error,
-        successes_before: Option<u64>,
+        cause: Cause,
         jitter: Jitter,
     ) {
         let now = self.context.writer.clock.elapsed();
-        let policy = self.context.options.retry.clone();
+        let successes_before = match cause {
+            Cause::Sink { successes_before } => successes_before,
+            Cause::Unsendable => None,
+        };
         self.update_circuit(lane, &error, successes_before, jitter, now);
         let is_outage = self.outage.circuit.is_outage();
         self.failure_log.report(&self.context, &self.lanes, lane, &error, is_outage, now);
@@ -153,11 +173,13 @@ impl Pipeline {
             return;
         }
         self.outage.assign_blame(self.lanes.attempts_mut(lane), now);
-        let successes = self.outage.circuit.successes();
+        self.failure_log.show_oldest(&self.context, &self.lanes, lane, &error);
         let tries = self.lanes.attempts_mut(lane);
         tries.record_error(&error, now);
         if error.is_retryable() && !tries.is_wait_requested {
-            self.outage.shared.record_failure(now);
+            if tries.blame < Blame::Certain {
+                self.outage.shared.record_failure(now);
+            }
             if now < tries.retry_at {
                 // This retry, such as a test of the sink during an outage, came before the end of
                 // the backoff. It does not count as an attempt, and the lane's timer is still
@@ -166,20 +188,10 @@ impl Pipeline {
                 return;
             }
         }
-        tries.all = tries.all.saturating_add(1);
-        // A retryable failure does not count towards `max_attempts` while the sink confirms nothing
-        // at all, or throttles.
-        let is_throttled = matches!(error.kind(), ErrorKind::Throttled { .. });
-        if !error.is_retryable() || (successes > tries.successes_seen && !is_throttled) {
-            tries.counted = tries.counted.saturating_add(1);
-            tries.successes_seen = successes;
+        let mut reaction = self.count_attempt(lane, &error, jitter, now);
+        if matches!(cause, Cause::Sink { .. }) && error.kind() == ErrorKind::Permanent {
+            reaction = self.doubt_refusal(lane, now).map_or(reaction, Reaction::RetryAfter);
         }
-        let reaction = if tries.counted >= policy.max_attempts {
-            react(error.kind(), Attempt(tries.counted), &policy, jitter)
-        } else {
-            let endless = policy.max_attempts(u32::MAX);
-            react(error.kind(), Attempt(tries.all.min(u32::MAX - 1)), &endless, jitter)
-        };
         match reaction {
             Reaction::RetryAfter(wait) => {
                 if self.forget_swept(lane, now + wait) {
@@ -204,6 +216,47 @@ impl Pipeline {
                 "the sink reports that another relay took over; this worker stops",
             ),
         }
+    }
+
+    /// Counts a failed attempt of a lane's first event, and returns what the policy does about it.
+    fn count_attempt(
+        &mut self,
+        lane: LaneId,
+        error: &Error,
+        jitter: Jitter,
+        now: Duration,
+    ) -> Reaction {
+        let policy = self.context.options.retry.clone();
+        let circuit = &self.outage.circuit;
+        let tries = self.lanes.attempts_mut(lane);
+        tries.all = tries.all.saturating_add(1);
+        // A retryable failure does not count towards `max_attempts` while the sink confirms nothing
+        // at all, or throttles. Other partitions prove nothing once this one has its own outage.
+        let since = tries.counted_at.max(tries.first_failed_at + OUTAGE_ONSET);
+        let has_confirmed = circuit.successes() > tries.successes_seen
+            || (!circuit.is_open() && self.context.outcomes.has_confirmed_after(since));
+        let is_throttled = matches!(error.kind(), ErrorKind::Throttled { .. });
+        if !error.is_retryable() || (has_confirmed && !is_throttled) {
+            tries.counted = tries.counted.saturating_add(1);
+            tries.successes_seen = circuit.successes();
+            tries.counted_at = now;
+        }
+        if tries.counted >= policy.max_attempts {
+            return react(error.kind(), Attempt(tries.counted), &policy, jitter);
+        }
+        let endless = policy.max_attempts(u32::MAX);
+        react(error.kind(), Attempt(tries.all.min(u32::MAX - 1)), &endless, jitter)
+    }
+
+    /// Returns the wait before another attempt, if this relay may be to blame for a refusal, for
+    /// example with a wrong signing key, and another relay could deliver the event.
+    fn doubt_refusal(&self, lane: LaneId, now: Duration) -> Option<Duration> {
+        let PipelineContext { relay, outcomes, .. } = &self.context;
+        let since = self.lanes.attempts(lane).first_failed_at;
+        let is_doubtful = relay.can_give_way()
+            && outcomes.is_refusal_doubtful(now)
+            && !outcomes.has_confirmed_after(since + OUTAGE_ONSET);
+        is_doubtful.then(|| (now - since).clamp(2 * OUTAGE_ONSET, LONGEST_DOUBT_WAIT))
     }
 
     /// Passes a failure of a lane's first event to the circuit breaker, and reports a new outage.
@@ -239,7 +292,8 @@ impl Pipeline {
                 event = "sink_unavailable",
                 partition = %self.partition(), sink = %self.context.writer.consumer,
                 error = %error.chain(), code = error.code_id(),
-                "the sink has an outage; events wait while the relay retries"
+                "the sink has an outage; events wait while the relay retries, and it logs again \
+                 when the sink has recovered"
             );
         }
         if self.outage.circuit.is_open() && !was_open {
@@ -262,7 +316,7 @@ impl Pipeline {
     }
 
     fn park_head(&mut self, lane: LaneId, state: DeadLetterState, error: &Error) {
-        let reason = error.to_notice().to_reason();
+        let reason = error.to_notice().to_reason_at(self.context.writer.lease.holder());
         self.lanes.log_attempt(lane, error.to_attempt(self.context.writer.clock.now()), usize::MAX);
         let item = self.lanes.head(lane);
         // For a dead letter that was sent again, the store adds these attempts to its earlier

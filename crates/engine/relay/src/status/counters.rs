@@ -9,6 +9,7 @@ use std::time::Duration;
 use postrider_core::{Code, Error, ErrorKind, Notice, lock};
 
 use crate::leases::trust::to_millis;
+use crate::status::OldestFailure;
 use crate::status::backlog::Backlog;
 
 /// If events are pending without any progress for this long, delivery counts as stalled and the
@@ -103,6 +104,7 @@ pub(crate) struct PipelineStatus {
     /// The last failure: its time in milliseconds of `Clock::elapsed`, its reason, and whether the
     /// sink asked for a long pause.
     failure: Mutex<Option<(u64, Notice, bool)>>,
+    pub(crate) oldest_failure: Mutex<Option<OldestFailure>>,
     /// The time and the cause of the last halt.
     pub(super) halt: Mutex<(Duration, Option<&'static Code>)>,
     pub(super) is_halted_by_sink: AtomicBool,
@@ -287,6 +289,7 @@ impl PipelineStatus {
             self.is_halted_by_sink.store(false, Ordering::Relaxed);
         } else {
             self.set_next_retry(None);
+            *lock(&self.oldest_failure) = None;
             if let Some((.., ended_at)) = &mut *lock(&self.unwritten) {
                 ended_at.get_or_insert(now);
             }

@@ -8,11 +8,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use postrider_core::codes::{
-    RELAY_CHECKPOINTS, RELAY_HALTED, RELAY_READING, RELAY_READY, RELAY_RETRY_AFTER,
+    EVENT_STUCK, RELAY_CHECKPOINTS, RELAY_HALTED, RELAY_READING, RELAY_READY, RELAY_RETRY_AFTER,
 };
 use postrider_core::{Code, ConsumerName, Notice, PartitionId, Step, format_duration, lock};
 
 use super::counters::{PipelineStatus, STALL_AFTER, SinkState};
+use super::{RecentOutcomes, StuckEvent};
+use crate::flow::outage::OUTAGE_ONSET;
 
 /// The reason that is shown if events are pending, but reads neither fail nor return them.
 pub(super) const UNREAD: &str = "the database has pending events, but reading the source returns \
@@ -25,7 +27,7 @@ pub(super) type Pipelines = BTreeMap<(ConsumerName, PartitionId), Arc<PipelineSt
 #[non_exhaustive]
 pub struct Fault {
     /// The fault's effect on the relay: `relay.halted`, `relay.retry-after`, `relay.reading`,
-    /// `relay.checkpoints`, or else `relay.ready`.
+    /// `relay.checkpoints`, `event.stuck`, or else `relay.ready`.
     pub code: &'static Code,
     /// The code of the error or notice that causes the fault.
     pub cause: Option<&'static Code>,
@@ -39,12 +41,16 @@ pub struct Fault {
     pub is_unready: bool,
     /// What is wrong, as one sentence.
     pub text: String,
+    /// The events that are the likely cause, at most one for each partition. It is empty in an
+    /// outage. Not public API.
+    #[doc(hidden)]
+    pub stuck: Vec<StuckEvent>,
 }
 
 impl Fault {
     pub(super) fn new(lasted: Duration, Notice { code: cause, text }: Notice) -> Self {
-        let code = RELAY_READY;
-        Self { code, cause, sink: None, lasted, is_of_sink: false, is_unready: true, text }
+        let (code, stuck) = (RELAY_READY, Vec::new());
+        Self { code, cause, sink: None, lasted, is_of_sink: false, is_unready: true, text, stuck }
     }
 }
 
@@ -57,18 +63,26 @@ enum Symptom {
     Halted(Option<&'static str>),
     Unreadable,
     Stalled,
+    /// An event keeps failing with this code, while the sink confirms others.
+    Stuck(Option<&'static str>),
     Unwritten,
 }
 
 /// Adds the faults of the pipelines to those of the whole relay.
-pub(super) fn add_pipeline_faults(faults: &mut Vec<Fault>, pipelines: &Pipelines, now: Duration) {
+pub(super) fn add_pipeline_faults(
+    faults: &mut Vec<Fault>,
+    pipelines: &Pipelines,
+    find_outcomes: &dyn Fn(&ConsumerName) -> RecentOutcomes,
+    now: Duration,
+) {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for ((sink, partition), status) in pipelines {
         let unwritten = status.write_failure(now).filter(|(lasted, _)| *lasted >= STALL_AFTER);
         let unwritten = unwritten.map(|(lasted, why)| {
             (Symptom::Unwritten, Fault { code: RELAY_CHECKPOINTS, ..Fault::new(lasted, why) })
         });
-        for (symptom, fault) in find_fault(status, now).into_iter().chain(unwritten) {
+        let found = blame_event(find_fault(status, now), status, || find_outcomes(sink), now);
+        for (symptom, fault) in found.into_iter().chain(unwritten) {
             groups.entry((sink, symptom, fault.is_of_sink)).or_default().push((partition, fault));
         }
     }
@@ -86,7 +100,8 @@ pub(super) fn add_pipeline_faults(faults: &mut Vec<Fault>, pipelines: &Pipelines
 
 /// Adds a fault for a sink that is not known to work, unless its deliveries already have one.
 pub(super) fn add_sink_fault(faults: &mut Vec<Fault>, sink: &ConsumerName, new: Fault) {
-    match faults.iter_mut().find(|fault| fault.is_of_sink && fault.sink.as_ref() == Some(sink)) {
+    let mut of_sinks = faults.iter_mut().filter(|it| it.is_of_sink && it.code != EVENT_STUCK);
+    match of_sinks.find(|fault| fault.sink.as_ref() == Some(sink)) {
         Some(known) => known.is_unready = true,
         None => faults.push(Fault { sink: Some(sink.clone()), is_of_sink: true, ..new }),
     }
@@ -124,6 +139,35 @@ fn find_fault(status: &PipelineStatus, now: Duration) -> Option<(Symptom, Fault)
     })
 }
 
+/// Replaces a partition's stall by a stuck event, if the sink has confirmed other events since. An
+/// event that fails all alone is only named, because the sink may be down.
+fn blame_event(
+    found: Option<(Symptom, Fault)>,
+    status: &PipelineStatus,
+    find_outcomes: impl FnOnce() -> RecentOutcomes,
+    now: Duration,
+) -> Option<(Symptom, Fault)> {
+    let oldest = lock(&status.oldest_failure).clone();
+    let Some(oldest) = oldest.filter(|oldest| now >= oldest.since + STALL_AFTER) else {
+        return found;
+    };
+    let is_stall = matches!(&found, Some((Symptom::Stalled, fault)) if fault.is_of_sink);
+    if (found.is_some() && !is_stall) || status.state() != SinkState::Flowing {
+        return found;
+    }
+    let outcomes = find_outcomes();
+    let since = if is_stall { oldest.newest_since } else { oldest.since };
+    let stuck = vec![oldest.event];
+    if outcomes.has_confirmed_after(since + OUTAGE_ONSET) {
+        let symptom = Symptom::Stuck(oldest.error.code_id());
+        let fault = Fault { stuck, ..Fault::new(now - oldest.since, oldest.error) };
+        let code = EVENT_STUCK;
+        return Some((symptom, Fault { code, is_of_sink: true, is_unready: false, ..fault }));
+    }
+    let is_alone = oldest.may_blame_event && !outcomes.has_several_failing();
+    found.map(|(symptom, fault)| (symptom, if is_alone { Fault { stuck, ..fault } } else { fault }))
+}
+
 /// Merges the faults of several partitions into one fault. It takes the text and the codes from the
 /// first partition with the most informative error.
 fn merge_partitions(
@@ -145,13 +189,19 @@ fn merge_partitions(
         Symptom::Halted(_) => format!("sink {sink} is halted in {location}"),
         Symptom::Unreadable => format!("sink {sink} can't read {location}"),
         Symptom::Stalled => format!("sink {sink} made no progress in {location} for {time}"),
+        Symptom::Stuck(_) => format!("sink {sink} confirms other events"),
         Symptom::Unwritten => {
             format!("the checkpoint of sink {sink} in {location} could not be written for {time}")
         }
     };
-    let text = if best.text.is_empty() { what } else { format!("{what}: {}", best.text) };
+    let text = match symptom {
+        _ if best.text.is_empty() => what,
+        Symptom::Stalled | Symptom::Stuck(_) if best.is_of_sink => format!("{}; {what}", best.text),
+        _ => format!("{what}: {}", best.text),
+    };
     let is_unready = parts.iter().any(|(_, fault)| fault.is_unready);
-    Fault { sink: Some(sink.clone()), lasted, is_unready, text, ..*best }
+    let stuck = parts.iter().flat_map(|(_, fault)| fault.stuck.clone()).collect();
+    Fault { sink: Some(sink.clone()), lasted, is_unready, text, stuck, ..*best }
 }
 
 #[cfg(test)]
@@ -172,8 +222,10 @@ mod tests {
             ((ConsumerName::new("broker").unwrap(), PartitionId::numbered(number, 4)), status)
         });
         let mut faults = Vec::new();
-        add_pipeline_faults(&mut faults, &pipelines.collect(), STALL_AFTER);
+        let outcomes = |sink: &ConsumerName| RecentOutcomes::new(&Default::default(), sink);
+        add_pipeline_faults(&mut faults, &pipelines.collect(), &outcomes, STALL_AFTER);
         assert_eq!((faults.len(), faults[0].cause), (1, Some(NET_CONNECT)));
-        assert!(faults[0].text.ends_with("and 2 more for 20s: away"), "{faults:?}");
+        assert!(faults[0].text.starts_with("away; sink broker made no progress"), "{faults:?}");
+        assert!(faults[0].text.ends_with("and 2 more for 20s"), "{faults:?}");
     }
 }

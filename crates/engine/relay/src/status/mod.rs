@@ -1,7 +1,7 @@
 //! What a relay is doing, for `/readyz`, `/metrics` and people.
 //!
 //! Invariant: ready means that events can flow: nothing is pending without progress for 20 s,
-//! and reads of the source do not keep failing.
+//! except behind an event that is itself at fault, and reads of the source do not keep failing.
 
 mod backlog;
 mod counters;
@@ -11,6 +11,7 @@ pub(crate) mod log_limit;
 mod outcomes;
 pub(crate) mod parked_alarm;
 pub(crate) mod pause;
+mod stuck;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,7 +20,7 @@ use std::time::Duration;
 
 use postrider_core::{
     ActiveControl, Clock, ConsumerName, ConsumerProgress, Control, EventId, Notice, PartitionId,
-    codes, lock,
+    RelayId, codes, lock,
 };
 use tokio::sync::watch;
 
@@ -33,6 +34,8 @@ pub use faults::Fault;
 use faults::{Pipelines, UNREAD, add_pipeline_faults, add_sink_fault};
 pub(crate) use outcomes::RecentOutcomes;
 pub use outcomes::{AttemptCounts, DeliveryLog, RecentDelivery};
+pub(crate) use stuck::OldestFailure;
+pub use stuck::StuckEvent;
 
 /// A handle to a relay's status. It can be cloned and read at any time.
 #[derive(Clone)]
@@ -61,6 +64,10 @@ struct Inner {
     pruning_behind: Mutex<Option<Duration>>,
     deliveries: Mutex<DeliveryLog>,
     is_aside: watch::Sender<bool>,
+    /// Whether something compares this relay with its peers, and may set `is_aside`.
+    is_compared: AtomicBool,
+    /// The group's live relays, as last read.
+    members: Mutex<Vec<RelayId>>,
     started: AtomicBool,
 }
 
@@ -164,6 +171,34 @@ impl RelayStatus {
         &self.inner.is_aside
     }
 
+    /// Tells the relay that the caller makes it stand aside if it fails where a peer succeeds. The
+    /// relay then gives the caller time for that before it parks one refused event after another.
+    #[doc(hidden)]
+    pub fn begin_comparing(&self) {
+        self.inner.is_compared.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether another relay could take over, if this one were at fault.
+    pub(crate) fn can_give_way(&self) -> bool {
+        self.inner.is_compared.load(Ordering::Relaxed) && lock(&self.inner.members).len() > 1
+    }
+
+    pub(crate) fn set_members(&self, members: &[RelayId]) {
+        members.clone_into(&mut lock(&self.inner.members));
+    }
+
+    /// Returns the group's live relays, as this relay has last read them.
+    #[doc(hidden)]
+    pub fn list_members(&self) -> Vec<RelayId> {
+        lock(&self.inner.members).clone()
+    }
+
+    /// Records that a sink confirms events to another relay, so that it has no outage.
+    #[doc(hidden)]
+    pub fn record_confirmed_elsewhere(&self, sink: &ConsumerName) {
+        self.outcomes(sink).record_confirmed_elsewhere(self.clock.elapsed());
+    }
+
     /// Records the sinks that are not known to work. The relay is not ready while there is one.
     #[doc(hidden)]
     pub fn record_sink_problems(&self, problems: Vec<(ConsumerName, Notice)>) {
@@ -254,6 +289,7 @@ impl RelayStatus {
 
     /// Forgets the halts and outages of a sink that was closed.
     pub(crate) fn clear_states(&self, sink: &ConsumerName) {
+        self.outcomes(sink).forget_proof();
         let pipelines = lock(&self.inner.pipelines);
         let own = pipelines.iter().filter(|((name, _), _)| name == sink);
         own.for_each(|(_, status)| status.set_state(SinkState::Flowing));
@@ -326,7 +362,7 @@ impl RelayStatus {
         let to_fault = |(since, problem)| Fault::new(now.saturating_sub(since), problem);
         let mut faults = group.into_iter().chain(source).map(to_fault).collect();
         let pipelines = lock(pipelines);
-        add_pipeline_faults(&mut faults, &pipelines, now);
+        add_pipeline_faults(&mut faults, &pipelines, &|sink| self.outcomes(sink), now);
         for (sink, problem) in lock(&self.inner.sink_problems).iter() {
             add_sink_fault(&mut faults, sink, to_fault(problem.clone()));
         }

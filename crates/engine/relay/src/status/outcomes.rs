@@ -17,6 +17,17 @@ const BLOCKED_AFTER: Duration = Duration::from_secs(2);
 /// How many deliveries are kept for each sink. Each takes 32 bytes.
 const MAX_DELIVERIES: usize = 8_192;
 
+/// From this many events that fail with no confirmation between them, the sink is the likely cause.
+/// Two are enough for a sink that has never confirmed an event.
+const SEVERAL: usize = 3;
+/// How long refusals are only retried, while relays compare their results. That takes about five of
+/// their rounds, and this leaves time for twice as many.
+const COMPARE_FOR: Duration = Duration::from_secs(40);
+/// How long a new sink's first refusal is only retried, in case more refusals follow.
+const AWAIT_MORE_FOR: Duration = Duration::from_secs(5);
+/// After this long without a failure, the relays have stopped comparing, and need their time again.
+const COMPARISON_TTL: Duration = Duration::from_secs(60);
+
 /// An event that a sink has confirmed to this relay.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,6 +77,11 @@ pub struct AttemptCounts {
     pub recent_failures: u64,
     /// Whether events have failed or piled up behind parked keys, and none was confirmed since.
     pub is_blocked: bool,
+    /// Whether so many new events have failed since the last confirmation that the sink, and not
+    /// the events, is the likely cause.
+    pub is_sink_suspect: bool,
+    /// Whether the sink has confirmed an event with its current settings.
+    pub is_proven: bool,
 }
 
 #[derive(Default)]
@@ -85,9 +101,26 @@ struct Outcomes {
     /// Since the last confirmation: when an event first failed or had to wait behind a parked one,
     /// and how often that has happened.
     setbacks: Option<(Duration, u64)>,
+    /// When the sink last confirmed an event, here or to another relay.
+    confirmed_at: Option<Duration>,
+    is_proven: bool,
+    /// Up to [`SEVERAL`] events whose first failure came after the last confirmation.
+    failing: Vec<Option<EventId>>,
+    /// Until when a refusal is only retried.
+    doubts_until: Duration,
+    failed_at: Duration,
 }
 
 impl Outcomes {
+    fn begin_doubt(&mut self, now: Duration) {
+        let time = match self.failing.len() {
+            0 | 1 if self.is_proven => Duration::ZERO,
+            0 | 1 => AWAIT_MORE_FOR,
+            _ => COMPARE_FOR,
+        };
+        self.doubts_until = now + time;
+    }
+
     fn add_attempts(&mut self, attempts: u64, failures: u64, now: Duration) {
         let number = now.as_secs() / STEP_SECONDS;
         while self.steps.pop_front_if(|first| first.number + STEPS <= number).is_some() {}
@@ -115,6 +148,9 @@ impl RecentOutcomes {
         let mut outcomes = lock(&self.0);
         outcomes.add_attempts(events.len() as u64, 0, now);
         outcomes.setbacks = None;
+        outcomes.confirmed_at = Some(now);
+        outcomes.is_proven = true;
+        outcomes.failing.clear();
         let mut deliveries = lock(&self.1);
         let newest = &events[events.len().saturating_sub(MAX_DELIVERIES)..];
         let excess = (deliveries.len() + newest.len()).saturating_sub(MAX_DELIVERIES);
@@ -132,9 +168,48 @@ impl RecentOutcomes {
         lock(&self.0).setbacks.get_or_insert((now, 0)).1 += 1;
     }
 
+    /// Records that the sink has confirmed an event to another relay.
+    pub(super) fn record_confirmed_elsewhere(&self, now: Duration) {
+        lock(&self.0).confirmed_at = Some(now);
+    }
+
+    /// Returns whether the sink has confirmed an event after `time`, here or to another relay.
+    pub(crate) fn has_confirmed_after(&self, time: Duration) -> bool {
+        lock(&self.0).confirmed_at > Some(time)
+    }
+
+    /// Forgets what the sink has shown, because it gets new settings.
+    pub(super) fn forget_proof(&self) {
+        let mut outcomes = lock(&self.0);
+        outcomes.is_proven = false;
+        outcomes.failing.clear();
+    }
+
+    /// Records that the sink has not taken an event which had not failed before.
+    pub(crate) fn record_new_failure(&self, id: Option<EventId>, now: Duration) {
+        let mut outcomes = lock(&self.0);
+        let is_added = outcomes.failing.len() < SEVERAL && !outcomes.failing.contains(&id);
+        if is_added {
+            outcomes.failing.push(id);
+        }
+        if is_added || now >= outcomes.failed_at + COMPARISON_TTL {
+            outcomes.begin_doubt(now);
+        }
+    }
+
+    pub(super) fn has_several_failing(&self) -> bool {
+        lock(&self.0).failing.len() > 1
+    }
+
+    /// Returns whether a refusal may be this relay's fault, and the relays need more time to tell.
+    pub(crate) fn is_refusal_doubtful(&self, now: Duration) -> bool {
+        now < lock(&self.0).doubts_until
+    }
+
     pub(crate) fn record_failure(&self, error: &Error, now: Duration) {
         self.record_setback(now);
         let mut outcomes = lock(&self.0);
+        outcomes.failed_at = now;
         outcomes.retries += u64::from(error.is_retryable());
         outcomes.refusals += u64::from(!error.is_retryable());
         outcomes.add_attempts(1, 1, now);
@@ -151,6 +226,8 @@ impl RecentOutcomes {
             recent: recent().map(|step| step.attempts).sum(),
             recent_failures: recent().map(|step| step.failures).sum(),
             is_blocked: matches!(outcomes.setbacks, Some((at, 2..)) if now >= at + BLOCKED_AFTER),
+            is_sink_suspect: outcomes.failing.len() + usize::from(!outcomes.is_proven) >= SEVERAL,
+            is_proven: outcomes.is_proven,
         }
     }
 }

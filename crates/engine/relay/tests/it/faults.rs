@@ -124,7 +124,8 @@ async fn dead_letters_and_their_log_lines_carry_the_code() {
     let relay = start_refusing(&fixture, error, OnFailure::Park);
     let letters = fixture.wait_for_letters(2).await;
     assert_eq!(letters[0].code_id(), Some(LETTERS_OVERSIZE.id));
-    assert_eq!(letters[1].reason, "[sink.rights] no");
+    assert_eq!(letters[1].reason, "[sink.rights] no (parked by relay a)");
+    assert_eq!((letters[1].reason_text(), letters[1].relay()), ("no", Some("a")));
     assert_eq!(log.count("error=no code=\"sink.rights\""), 1);
     relay.stop().await;
 }

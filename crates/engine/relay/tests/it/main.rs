@@ -2,6 +2,7 @@
 
 mod attempts;
 mod beginning;
+mod blame;
 mod controls;
 mod costs;
 mod delivery;

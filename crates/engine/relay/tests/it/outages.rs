@@ -84,11 +84,15 @@ async fn probes_use_up_no_attempts() {
     let mut options = Fixture::sink_options();
     options.retry = options.retry.max_attempts(20).max_delay(Duration::from_secs(3_600));
     let relay = fixture.start_with(Fixture::options("a"), options);
+    sleep(Duration::from_secs(90)).await;
+    let probes = relay.status.snapshot().sinks[0].failures;
+    assert!(probes > 60);
     for n in 0..30 {
         fixture.append(&[event("good", n)]);
         sleep(Duration::from_secs(4)).await;
     }
-    assert!(relay.status.snapshot().sinks[0].failures > 60);
+    // Once the sink has confirmed other events, the bad one no longer serves as a probe.
+    assert!(relay.status.snapshot().sinks[0].failures < probes + 15);
     assert!(fixture.dead_letters().await.is_empty());
     relay.stop().await;
 }

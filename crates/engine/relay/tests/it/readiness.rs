@@ -49,7 +49,7 @@ async fn a_stall_of_a_single_key_names_the_last_failure_until_something_moves() 
     let snapshot = relay.status.snapshot();
     let reason = &snapshot.reasons[0];
     assert!(
-        reason.contains("no progress in partition") && reason.contains("s: scripted failure"),
+        reason.contains("no progress in partition") && reason.starts_with("scripted failure"),
         "{reason}"
     );
     fixture.sink.set_outage(None);
