@@ -20,6 +20,8 @@ pub(crate) const EVENTS_LEFT: u8 = 5;
 pub(crate) const DEAD_LETTERS_LEFT: u8 = 6;
 /// `run --once` has delivered the events, but has left a duty undone, such as retention.
 pub(crate) const DUTY_LEFT: u8 = 7;
+/// `config plan` has found something that a person should decide about.
+pub(crate) const PLAN_NEEDS_REVIEW: u8 = 8;
 /// A second signal stopped the process before it had drained.
 pub(crate) const INTERRUPTED: u8 = 130;
 

@@ -40,7 +40,7 @@ Examples:
     },
     /// Skip one event that blocks its key; the event is kept as a skipped dead letter
     #[command(after_help = "\
-The relay's log names the partition and the position of an event that keeps failing.
+postrider status prints this command for an event that keeps failing.
 postrider dead-letters requeue undoes a skip.
 
 Example:

@@ -50,6 +50,8 @@ Exit codes:
   6    postrider run --once has left only dead letters, which need an operator
   7    postrider run --once has delivered the events, but left a duty undone,
        such as retention or capturing a new table
+  8    postrider config plan has found a sink that is renamed or gone, or that
+       another group runs
   130  a second signal stopped the relay before it had drained
 
 Environment:
@@ -524,6 +526,14 @@ pub(crate) enum ConsumersCommand {
     List(SelectionArgs),
     /// Remove a consumer, with its checkpoints and dead letters
     Remove(RemoveConsumerArgs),
+    /// Give a sink's checkpoints, dead letters and pauses to a new name
+    #[command(after_help = "\
+Run it before the relays get the new name. They may keep running: the sink waits until they
+have the new file. To stop the sink safely, the command takes about 15 s.
+
+Example:
+  postrider consumers rename webhook billing")]
+    Rename(RenameConsumerArgs),
     /// Stop reporting that a consumer's events may have expired on Cosmos DB
     ClearLoss(ClearLossArgs),
 }
@@ -533,6 +543,20 @@ pub(crate) enum ConsumersCommand {
 pub(crate) struct ClearLossArgs {
     /// The consumer's name
     pub(crate) name: ConsumerName,
+}
+
+/// The flags of `consumers rename`.
+#[derive(Debug, Args)]
+pub(crate) struct RenameConsumerArgs {
+    /// The name that has the checkpoints; a sink without a name is named for its kind
+    pub(crate) old: ConsumerName,
+    /// The new name
+    pub(crate) new: ConsumerName,
+    /// Check the names without renaming
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    #[command(flatten)]
+    pub(crate) selection: SelectionArgs,
 }
 
 /// The flags of `consumers remove`.
@@ -581,6 +605,13 @@ pub(crate) enum ConfigCommand {
         #[arg(long)]
         skip_references: bool,
     },
+    /// Say what the file will do, by comparing it with the database; changes nothing
+    #[command(after_help = "\
+The exit code is 8 if a sink is renamed or gone, or if another group runs it.
+
+Example:
+  postrider config plan --config new.toml")]
+    Plan(SelectionArgs),
     /// Print the JSON Schema of the configuration file
     Schema,
     /// Replace outdated setting names in the file; comments and layout are kept

@@ -1,7 +1,7 @@
 //! The subcommands of `config`.
 //!
-//! Invariant: no server is contacted, except the control database when `--member` names a member of
-//! a fleet that a query lists.
+//! Invariant: only `plan` contacts the source. The others contact no server, except the control
+//! database when `--member` names a member of a fleet that a query lists.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -14,8 +14,8 @@ use serde_json::json;
 
 use super::advice::{add_advice, print_advice};
 use super::fleet::check::check_members;
-use super::new_config;
 use super::prepare::{find_selection, load_file};
+use super::{new_config, plan};
 use crate::args::{ConfigCommand, GlobalArgs};
 use crate::exit::USAGE;
 use crate::output::{Output, TextStyle};
@@ -27,6 +27,7 @@ use crate::output::{Output, TextStyle};
 pub(super) fn run(global: &GlobalArgs, command: ConfigCommand, output: Output) -> Result<ExitCode> {
     match command {
         ConfigCommand::New(args) => new_config::run(&global.config, &args, output)?,
+        ConfigCommand::Plan(selection) => return plan::run(global, &selection, output),
         ConfigCommand::Schema => output.print_json(&schema::build_schema(KINDS))?,
         ConfigCommand::Upgrade { file, dry_run } => {
             upgrade_file(file.as_deref().unwrap_or(&global.config), dry_run, output)?;

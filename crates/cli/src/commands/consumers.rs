@@ -1,4 +1,4 @@
-//! `consumers list`, `consumers remove` and `consumers clear-loss`.
+//! `consumers list`, `remove`, `rename` and `clear-loss`.
 //!
 //! Invariant: `remove` asks for confirmation, and warns that the removal is permanent.
 
@@ -12,6 +12,7 @@ use postrider_host::control::Operator;
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::open;
 use postrider_host::partitions::read_standing;
+use postrider_host::rename::Rename;
 use serde_json::json;
 
 use super::dead_letters::confirm;
@@ -19,7 +20,9 @@ use super::fleet::action::{Action, Effect, Mode};
 use super::fleet::outcome::Outcome;
 use super::prepare::{block_on, load_members, load_selected, require_single};
 use super::status::progress_to_json;
-use crate::args::{ConsumersCommand, GlobalArgs, RemoveConsumerArgs, SelectionArgs};
+use crate::args::{
+    ConsumersCommand, GlobalArgs, RemoveConsumerArgs, RenameConsumerArgs, SelectionArgs,
+};
 use crate::output::{Cell, Output};
 
 const HEADING: [&str; 6] = ["CONSUMER", "PARTITION", "CHECKPOINT", "WRITTEN", "PENDING", ""];
@@ -36,6 +39,7 @@ pub(super) fn run(
     match command {
         ConsumersCommand::List(selection) => run_list(global, &selection, output),
         ConsumersCommand::Remove(args) => run_remove(global, &args, output),
+        ConsumersCommand::Rename(args) => run_rename(global, &args, output),
         ConsumersCommand::ClearLoss(args) => {
             let config = require_single(load_selected(global, Requirement::Source)?)?;
             block_on(clear_loss(&config, &args.name))?.print(output)
@@ -93,6 +97,46 @@ async fn list(config: &Config) -> Result<Outcome> {
     }));
     let document = json!({ "consumers": list });
     Ok(Outcome { count: rows.len() as u64, rows, document, ..Outcome::default() })
+}
+
+fn run_rename(global: &GlobalArgs, args: &RenameConsumerArgs, output: Output) -> Result<ExitCode> {
+    let RenameConsumerArgs { old, new, dry_run, selection } = args;
+    if old == new {
+        bail!(Usage("the two names are the same".to_owned()));
+    }
+    let mode = Mode::from_flag(*dry_run);
+    let deployment = load_members(global, selection, Requirement::Source)?;
+    let work = async |config: &Config, mode: Mode| rename(config, Rename { old, new }, mode).await;
+    let Deployment::Single(config) = &deployment else {
+        let verb = ["rename", "renamed"];
+        let action = Action::new(selection, Effect::Harmless, mode, verb, "consumer");
+        return action.run(&deployment, output, work);
+    };
+    let outcome = block_on(work(config, mode))?;
+    if outcome.count == 0 {
+        bail!("there is no consumer {}; see postrider consumers list", escape(old.as_str()));
+    }
+    outcome.print(output)
+}
+
+/// Renames the consumer. The outcome's count is 0 if the database has no such consumer.
+async fn rename(config: &Config, rename: Rename<'_>, mode: Mode) -> Result<Outcome> {
+    let Rename { old, new } = rename;
+    let opened = open(config).await?;
+    let operator = Operator::from_local_user(&opened, config, None);
+    let is_found = rename.check(&operator).await?;
+    let mut document = json!({ "renamed": is_found.then_some(old), "to": new });
+    let mut summary = format!(
+        "renamed consumer {old} to {new}; its events wait until the relays' file has name = {:?}",
+        new.as_str()
+    );
+    if mode == Mode::DryRun {
+        document["dryRun"] = true.into();
+        summary = format!("would rename consumer {old} to {new}");
+    } else if is_found {
+        rename.apply(&operator).await?;
+    }
+    Ok(Outcome { count: u64::from(is_found), summary, document, ..Outcome::default() })
 }
 
 fn run_remove(global: &GlobalArgs, args: &RemoveConsumerArgs, output: Output) -> Result<ExitCode> {

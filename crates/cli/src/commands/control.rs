@@ -8,20 +8,22 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use postrider_adapter::OpenSource;
 use postrider_adapter::text::{escape, format_duration, format_time};
-use postrider_core::{Control, HistoryEntry, LeaseInfo, RelayId};
+use postrider_core::{Control, HistoryEntry, LeaseInfo, RelayId, codes};
 use postrider_host::config::{Config, Deployment, Requirement};
 use postrider_host::control::Operator;
 use postrider_host::error::SourceContext;
 use postrider_host::health::list_running;
 use postrider_host::open;
+use postrider_host::plan::Plan;
 use postrider_host::reload::{RELOADED, format_request_reason};
 use postrider_relay::RETENTION_LEASE;
 use postrider_settings::Lookup;
 use serde_json::{Value as Json, json};
 use tokio::time::Instant;
 
-use super::dead_letters::confirm;
+use super::dead_letters::{confirm, has_terminal};
 use super::fleet::action::{Action, Effect, Mode, TIMEOUT};
 use super::fleet::drain::end_drain;
 use super::fleet::outcome::Outcome;
@@ -35,6 +37,8 @@ use crate::output::{Cell, Output, TextStyle};
 
 /// The time between two polls while a command waits for the relays.
 const POLL_EVERY: Duration = Duration::from_millis(200);
+/// How long `reload` counts the events of each sink before it asks a person.
+const COUNT_TIME: Duration = Duration::from_secs(1);
 /// The number of history entries in one read. Each entry lists all controls then in force.
 const PAGE: usize = 50;
 const HISTORY_HEADING: [&str; 6] = ["NO", "WHEN", "WHO", "WHAT", "DETAIL", "WHY"];
@@ -119,6 +123,7 @@ fn run_on_one(config: Config, command: ControlCommand, output: Output) -> Result
             }
             ControlCommand::Partitions(command) => change_partitions(by, command, output).await?,
             ControlCommand::Reload { wait, why } => {
+                confirm_rename(&opened, &config).await?;
                 if let Some(control) = &of_fleet {
                     let opened = open(control).await?;
                     let reason = why.reason.as_deref();
@@ -227,6 +232,18 @@ async fn wait_for_leases(
         progress.tick();
         tokio::time::sleep(POLL_EVERY).await;
     }
+}
+
+/// Asks a person before a reload makes a renamed sink start anew. A script gets the same finding in
+/// the relays' answers, and can run `config plan` first.
+async fn confirm_rename(opened: &OpenSource, config: &Config) -> Result<()> {
+    if !has_terminal() {
+        return Ok(());
+    }
+    let plan = Plan::read(opened, config, COUNT_TIME).await.unwrap_or_default();
+    let renames = plan.warnings.iter().filter(|notice| notice.code == Some(codes::SINK_RENAMED));
+    let texts = Vec::from_iter(renames.map(|notice| escape(notice).to_string()));
+    confirm(&format!("{}\nreload all the same?", texts.join("\n")), texts.is_empty())
 }
 
 /// One relay's answer to a request to reload.

@@ -330,6 +330,7 @@ fn dead_letter_to_json(letter: &DeadLetter, payload: bool) -> Json {
         "updatedAt": format_time(letter.updated_at),
         "reason": letter.reason_text(),
         "code": letter.code_id(),
+        "relay": letter.relay(),
     });
     match &letter.entry {
         Entry::Record(record) => {

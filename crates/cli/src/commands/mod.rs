@@ -18,6 +18,7 @@ mod log_status;
 mod migrate;
 mod new_config;
 mod pause;
+mod plan;
 mod prepare;
 mod preview;
 mod probe;

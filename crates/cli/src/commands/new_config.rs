@@ -19,7 +19,7 @@ use serde_json::json;
 use toml::{Table, Value};
 
 use crate::args::NewConfigArgs;
-use crate::output::{Output, TextStyle};
+use crate::output::{Output, TextStyle, print_note};
 
 /// The variable with a webhook's signing key.
 const WEBHOOK_KEY: &str = "WEBHOOK_KEY";
@@ -31,12 +31,22 @@ struct Side {
     section: &'static str,
     argument: &'static str,
     find_kind: fn(&str) -> Option<&'static str>,
+    /// The remedy for an address whose kind is unknown.
+    forms: &'static str,
 }
 
-const SOURCE: Side =
-    Side { section: "source", argument: "DATABASE", find_kind: address::find_source_kind };
-const SINK: Side =
-    Side { section: "sink", argument: "DESTINATION", find_kind: address::find_sink_kind };
+const SOURCE: Side = Side {
+    section: "source",
+    argument: "DATABASE",
+    find_kind: address::find_source_kind,
+    forms: "give the database first, as a URL with its scheme",
+};
+const SINK: Side = Side {
+    section: "sink",
+    argument: "DESTINATION",
+    find_kind: address::find_sink_kind,
+    forms: "give a URL with its scheme, such as kafka://HOST:9092, nats://HOST or https://HOST/PATH",
+};
 
 /// Writes the file, and prints it.
 ///
@@ -101,7 +111,7 @@ fn parse_settings(settings: &[String]) -> Result<(Table, Table), Usage> {
 impl Side {
     /// Returns the section's lines: its kind, its address, and then all other settings.
     fn format_section(&self, given: &str, mut settings: Table, folder: &Path) -> Result<String> {
-        let Self { section, argument, find_kind } = self;
+        let Self { section, argument, find_kind, forms } = self;
         let refuse = |text: String| Usage(format!("{argument}: {text}"));
         let mut resolved = None;
         if address::is_reference(given) {
@@ -111,11 +121,17 @@ impl Side {
         let named = settings.remove("kind").and_then(|kind| kind.as_str().map(str::to_lowercase));
         let Some(kind) = named.as_deref().or(find_kind(spelt)) else {
             bail!(refuse(format!(
-                "this form of address is unknown, or fits several kinds; give the database first, \
-                 each as a URL with its scheme or as env:NAME without a $ (see --help), or add \
-                 --set {section}.kind=KIND"
+                "this form of address is unknown, or fits several kinds; {forms}, or env:NAME \
+                 without a $ (see --help), or add --set {section}.kind=KIND"
             )));
         };
+        if named.is_none() && kind == "sqlserver" && !address::is_only_sqlserver(spelt) {
+            print_note(
+                "warning: this connection string was taken for SQL Server, but PostgreSQL and \
+                 MySQL have the same form; for those, delete the file, and add --set \
+                 source.kind=postgres-feed or --set source.kind=mysql",
+            );
+        }
         let url = address::respell(kind, spelt);
         let written = if kind == "kafka" && url.contains(['@', '?', '/']) {
             let text = "Kafka takes only kafka://HOST:PORT; add a login or a topic with --set";
@@ -158,6 +174,10 @@ fn find_variable(text: &str) -> Option<String> {
 fn list_defaults(kind: &str, url: &str, given: &Table) -> Vec<(&'static str, Value)> {
     let mut defaults = Vec::new();
     let is_sink = KINDS.sinks.iter().any(|sink| sink.name == kind);
+    if is_sink {
+        // This is also the default. Written out, it is less likely to be changed for a second sink.
+        defaults.push(("name", Value::from(kind)));
+    }
     if is_sink && !["webhook", "jsonl"].contains(&kind) {
         defaults.push(("names", Value::from("as-given")));
     }

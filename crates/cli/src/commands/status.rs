@@ -15,7 +15,7 @@ use postrider_adapter::{Advice, LogMirror, LogStatus, OpenSource};
 use postrider_core::{ConsumerProgress, GroupName, PartitionId};
 use postrider_host::config::{Config, Deployment, Requirement};
 use postrider_host::error::{SourceContext, Usage};
-use postrider_host::health::{describe_discards, read_warnings};
+use postrider_host::health::{describe_discards, describe_fresh_conflict, read_warnings};
 use postrider_host::open;
 use postrider_host::partitions::list_open;
 use postrider_host::progress::{Progress, describe_idle_filters};
@@ -81,6 +81,7 @@ async fn read_status(
     let Progress { consumers, filtered, .. } = &snapshot.progress;
     advice.weaker.extend(describe_idle_filters(consumers, filtered));
     advice.weaker.extend(describe_discards(&opened, &snapshot.progress.group).await);
+    advice.weaker.extend(describe_fresh_conflict(&opened, &snapshot.progress).await);
     advice.attention = [warnings, advice.attention].concat();
     Ok((opened, snapshot, advice))
 }

@@ -2,6 +2,8 @@
 
 #[cfg(all(feature = "postgres", feature = "rabbitmq", feature = "redis", feature = "webhook"))]
 mod new;
+#[cfg(unix)]
+mod plan;
 
 use crate::harness::Home;
 

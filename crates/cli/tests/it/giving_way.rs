@@ -2,6 +2,9 @@
 //!
 //! Invariant: loss and order are judged by the receivers' own record.
 
+mod mistakes;
+pub(crate) mod poison;
+
 use std::time::{Duration, Instant};
 
 use crate::harness::DEADLINE;
@@ -25,7 +28,7 @@ fn read_leases(shop: &Shop<'_>) -> String {
 }
 
 /// Starts a relay for each text of sinks, and waits for fair shares. The first relay prunes.
-fn start_group<const N: usize>(shop: &Shop<'_>, sinks: [String; N]) -> [Relay; N] {
+pub(crate) fn start_group<const N: usize>(shop: &Shop<'_>, sinks: [String; N]) -> [Relay; N] {
     let relays = sinks.map(|sinks| {
         let relay = shop.start_relay(&sinks);
         wait_until("a relay prunes", DEADLINE, || read_leases(shop).contains("retention|"));

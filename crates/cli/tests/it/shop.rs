@@ -8,14 +8,18 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use hmac::{Hmac, KeyInit, Mac};
 use postrider_servers::postgres::{Options, Server, Version};
-use postrider_servers::receiver::Receiver;
+use postrider_servers::receiver::{Receiver, Request};
 use postrider_servers::wait::Wait;
+use sha2::Sha256;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
 
-use crate::harness::{DEADLINE, Home, RunningProcess, parse_address, send_http};
+use crate::harness::{DEADLINE, Home, RunningProcess, eventually, parse_address, send_http};
 
 pub(crate) const FEED: &str = "postgres-feed";
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
@@ -64,6 +68,31 @@ pub(crate) enum Answer {
     Slowly,
     /// Answers 503 to the first attempt of every tenth event.
     RefuseFew,
+    /// Answers with this status to the events of [`POISON`] and later keys.
+    RefusePoison(u16),
+    /// Wants the path, the token, the signing key and the encoding of [`STRICT`].
+    Strictly,
+}
+
+/// The first key whose events a receiver can be told to refuse.
+pub(crate) const POISON: u32 = 1_000;
+/// The settings that [`Answer::Strictly`] accepts, in place of `unsigned`.
+pub(crate) const STRICT: &str = "signing_keys = ['whsec_QUJDQUJDQUJDQUJDQUJDQUJDQUJDQUJD']\n\
+    headers = { authorization = 'Bearer right' }\nencoding = 'plain'";
+
+/// Returns the status with which a careful receiver refuses a request.
+fn find_mistake(request: &Request) -> Option<u16> {
+    let mut mac = Hmac::<Sha256>::new_from_slice(&b"ABC".repeat(8)).expect("a key");
+    let [id, time] = ["webhook-id", "webhook-timestamp"].map(|name| request.header(name));
+    mac.update(&[format!("{id}.{time}.").as_bytes(), &request.body].concat());
+    let signature = format!("v1,{}", BASE64.encode(mac.finalize().into_bytes()));
+    let mistakes = [
+        (404, request.target != "/"),
+        (401, request.header("authorization") != "Bearer right"),
+        (400, request.header("webhook-signature") != signature),
+        (415, !request.body.starts_with(b"[")),
+    ];
+    mistakes.into_iter().find(|(_, is_made)| *is_made).map(|(status, _)| status)
 }
 
 /// The events that a destination has accepted, in the order of their arrival.
@@ -134,6 +163,10 @@ impl Endpoint {
 fn start_receiver(arrivals: Arrivals, answer: Arc<Mutex<Answer>>) -> Receiver {
     let refused = Mutex::new(BTreeSet::<Event>::new());
     let receiver = Receiver::start(move |request, connection| {
+        let is_strict = *lock(&answer) == Answer::Strictly;
+        if let Some(status) = is_strict.then(|| find_mistake(&request)).flatten() {
+            return connection.answer(status, "", b"");
+        }
         let event: Event = serde_json::from_slice(&request.body).expect("a key and a round");
         let is_tenth = event.0 % 10 == event.1 % 10;
         while *lock(&answer) == Answer::Never {
@@ -145,8 +178,11 @@ fn start_receiver(arrivals: Arrivals, answer: Arc<Mutex<Answer>>) -> Receiver {
             Answer::RefuseFew if is_tenth && lock(&refused).insert(event) => {
                 return connection.answer(503, "", b"");
             }
+            Answer::RefusePoison(status) if event.0 >= POISON => {
+                return connection.answer(status, "", b"");
+            }
             Answer::Slowly => std::thread::sleep(SECOND),
-            Answer::Accept | Answer::Never | Answer::RefuseFew => {}
+            _ => {}
         }
         lock(&arrivals.0).push(event);
         connection.answer(204, "", b"")
@@ -230,6 +266,17 @@ impl<'a> Shop<'a> {
         committed.extend((1..=keys).map(|key| (key, round)));
     }
 
+    /// Commits an event of the key [`POISON`] plus `number`, which is not expected to arrive.
+    pub(crate) fn append_poison(&self, number: u32) -> String {
+        let key = POISON + number;
+        self.run(&format!("SELECT postrider.append('k{key}', 't', 'T', '[{key},0]'::text)"))
+    }
+
+    /// Counts the dead letters in any state.
+    pub(crate) fn count_dead_letters(&self) -> u32 {
+        self.run("SELECT count(*) FROM postrider.dead_letter").trim().parse().expect("a count")
+    }
+
     /// Fails the test unless all that is committed by now arrives within `limit`, and in order.
     #[track_caller]
     pub(crate) fn expect_delivery(&self, arrivals: &Arrivals, limit: Duration) {
@@ -250,13 +297,18 @@ impl<'a> Shop<'a> {
 /// A running relay in a folder of its own.
 pub(crate) struct Relay {
     process: Mutex<RunningProcess>,
-    admin: SocketAddr,
+    pub(crate) admin: SocketAddr,
     pub(crate) home: Home,
 }
 
 impl Relay {
     pub(crate) fn get(&self, path: &str) -> (u16, String) {
         send_http(self.admin, &format!("GET {path}"), "")
+    }
+
+    pub(crate) fn read_id(&self) -> String {
+        let read = || serde_json::from_str::<serde_json::Value>(&self.get("/api/v1/overview").1);
+        eventually("the relay has an id", || Some(read().ok()?["relay"].as_str()?.to_owned()))
     }
 
     pub(crate) fn is_ready(&self) -> bool {

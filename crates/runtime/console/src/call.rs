@@ -83,7 +83,10 @@ impl Call {
     pub(crate) fn list_reasons(&self) -> Vec<Reason> {
         match (&self.member, &self.handle) {
             (Some(one), _) => {
-                let live = one.visit.is_running.then(|| one.visit.route.list_reasons());
+                let peers = self.started.iter().flat_map(RunningRelay::list_peer_reasons);
+                let stuck = peers.filter(Reason::is_of_event);
+                let own = one.visit.is_running.then(|| one.visit.route.list_reasons());
+                let live = own.map(|own| Vec::from_iter(own.into_iter().chain(stuck)));
                 let known = || Vec::from_iter(one.view.problem.clone().map(Reason::from));
                 live.filter(|all| !all.is_empty()).unwrap_or_else(known)
             }

@@ -147,7 +147,7 @@ impl Groups {
     }
 
     pub(crate) fn add_by_cause(&mut self, head: DeadLetterHead) {
-        let hash = compute_hash((&head.consumer, &head.reason));
+        let hash = compute_hash((&head.consumer, head.code_id(), head.reason_text()));
         if let Some(group) = self.kept.get_mut(&hash) {
             group.count += 1;
             group.shown = head;

@@ -65,7 +65,9 @@ pub(crate) fn answer_html(
                         img src={ "/icon.svg?" (version) } alt="" width="26" height="26";
                         "Postrider"
                     }
-                    @if is_known { (render_menu(call, current)) }
+                    @if is_known {
+                        details.fold.menu open { summary { "Menu" } (render_menu(call, current)) }
+                    }
                 }
                 main #main tabindex="-1" {
                     @if let Some(demo) = demo {

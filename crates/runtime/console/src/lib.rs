@@ -55,7 +55,7 @@ pub fn spawn(
         tracing::info!(event = "console_listening", "console at {}/", listener.url);
     }
     let router = build_router(tasks, handle, metrics, None);
-    tasks.spawn(listener.serve(router, stop));
+    tasks.spawn(listener.serve(router.layer(axum::middleware::from_fn(mount::follow_proxy)), stop));
 }
 
 /// Returns the console of a route or fleet, with `/readyz` and `/metrics`, for an application's

@@ -1,4 +1,5 @@
-//! Serves a console under a path prefix: an embedding application's path, or `/members/NAME`.
+//! Serves a console under a path prefix: an embedding application's path, a proxy's, or
+//! `/members/NAME`.
 //!
 //! Invariant: pages escape every quote in their text, so replacing `href="/` and the like changes
 //! only their links, and never the text of a payload.
@@ -35,6 +36,24 @@ pub(crate) async fn answer(
         return response;
     };
     add_prefix(response, prefix, &[]).await
+}
+
+/// The middleware of the admin listener: adds the path that a proxy has removed from the request.
+/// The header is ignored unless it is a plain path, so that no link can lead to another site.
+pub(crate) async fn follow_proxy(request: Request, next: Next) -> Response {
+    let header = request.headers().get("x-forwarded-prefix").and_then(|it| it.to_str().ok());
+    let prefix = header.map(|text| text.trim_end_matches('/')).filter(|text| is_plain_path(text));
+    let prefix = prefix.map(str::to_owned);
+    let response = next.run(request).await;
+    match prefix {
+        Some(prefix) => add_prefix(response, &prefix, &[]).await,
+        None => response,
+    }
+}
+
+fn is_plain_path(text: &str) -> bool {
+    let is_legal = |c: char| c.is_ascii_alphanumeric() || "/-._~:%".contains(c);
+    text.starts_with('/') && !text.contains("//") && text.chars().all(is_legal)
 }
 
 /// Puts `prefix` before the paths in a response's HTML, redirect and cookie. Links that begin with

@@ -30,6 +30,11 @@ impl Refusal {
         Self { sink, code, finding, state: None }
     }
 
+    /// Takes the cause of a sink's failures from what a relay has posted in the database.
+    pub(crate) fn from_report(sink: ConsumerName, code: &'static Code, finding: Finding) -> Self {
+        Self { sink, code, finding, state: None }
+    }
+
     /// Returns the sink if a running relay reports it as failing. A dead letter alone does not mean
     /// that its sink fails.
     pub(crate) fn find_failing_sink(&self) -> Option<ConsumerName> {
@@ -83,7 +88,8 @@ fn diagnose_dead_letter(config: &Config, letter: &DeadLetter) -> Option<Refusal>
         (false, false) => (", if its key may continue without it,", format!("skip --id {number}")),
         (false, true) => ("", format!("drop --id {number}")),
     };
-    let found = format!("dead letter {number} is {state}: {}", letter.reason_text());
+    let relay = letter.relay().map(|relay| format!(" by relay {relay}")).unwrap_or_default();
+    let found = format!("dead letter {number} is {state}{relay}: {}", letter.reason_text());
     let selection = config.format_selection();
     let remedy = format!(
         "inspect it with postrider dead-letters show {number} --payload{selection}; {}; \

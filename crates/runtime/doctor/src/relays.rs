@@ -4,26 +4,23 @@
 //! Invariant: no token is sent, and no remedy is taken from an answer, because any program may be
 //! listening on the port.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use postrider_adapter::{Checklist, Finding, OpenSource};
-use postrider_core::{Code, ConsumerName, RelayId, Result, codes};
+use postrider_core::{Clock, Code, ConsumerName, Result, codes};
+use postrider_host::build::describe_version;
 use postrider_host::config::{Config, FleetTemplate, Listen, USUAL};
 use postrider_host::control::read_host_name;
 use postrider_host::health::read_reasons;
-use postrider_host::reload::{RelaySetup, find_setup};
-use postrider_relay::Placement;
+use postrider_host::setups::{Record, Setups};
+use postrider_relay::{Placement, SystemClock};
 use serde_json::{Value as Json, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::refusals::Refusal;
 
-/// The history is searched for the relays' start entries in at most `PAGES` pages of `PAGE`
-/// entries.
-const PAGES: usize = 20;
-const PAGE: usize = 50;
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_ANSWER_BYTES: u64 = 1024 * 1024;
 /// The checks for the reasons that `/readyz` gives. The last check takes every reason that matches
@@ -36,19 +33,21 @@ const READINESS: [&Code; 5] = [
     codes::RELAY_READY,
 ];
 
-/// Examines the group's live relays, if there are any.
+/// Examines the group's live relays, if there are any. Returns the sinks that they report as
+/// failing.
 pub(crate) async fn examine_relays(
     checklist: &mut Checklist,
     opened: &OpenSource,
     config: &Config,
     refusals: &mut Vec<Refusal>,
-) -> Result<()> {
+) -> Result<Vec<ConsumerName>> {
+    let mut failing = Vec::new();
     let live = opened.store.leases.relays(&config.group).await?;
     if live.is_empty() {
-        return Ok(());
+        return Ok(failing);
     }
-    let setups = read_setups(opened, &live).await?;
-    if setups.len() < live.len() {
+    let setups = Setups::read(opened, &config.group, false).await?;
+    if setups.live.len() < live.len() {
         let reason =
             "cannot compare the relays: some have not recorded their version and configuration";
         checklist.skip(codes::RELAYS_VERSIONS, reason);
@@ -60,16 +59,22 @@ pub(crate) async fn examine_relays(
     if live.iter().any(|relay| relay.as_str().starts_with(&host)) {
         examine_readiness(checklist, config, refusals).await;
     }
-    // The reports in the database have only codes, so the local relay's own words come first.
-    let failing = Vec::from_iter(refusals.iter().filter_map(Refusal::find_failing_sink));
     for reason in read_reasons(opened, config, &config.group).await {
-        if checklist.has_finding(reason.effect) || reason.sink.iter().any(|it| failing.contains(it))
-        {
-            continue;
+        let finding = Finding::new(&reason.text, reason.describe_remedy());
+        let is_general = [codes::RELAY_READY, codes::EVENT_STUCK].contains(&reason.effect);
+        match reason.sink.clone() {
+            Some(sink) if is_general && reason.is_explained() => {
+                // The relay on this host has more details, but cannot give a stuck event's remedy.
+                let at = if reason.stuck.is_empty() { refusals.len() } else { 0 };
+                refusals.insert(at, Refusal::from_report(sink, reason.code, finding));
+            }
+            _ if checklist.has_finding(reason.effect) => {}
+            _ => checklist.record(reason.effect, Some(finding)),
         }
-        checklist.record(reason.effect, Some(Finding::new(&reason.text, reason.describe_remedy())));
+        failing.extend(reason.sink);
     }
-    Ok(())
+    failing.extend(refusals.iter().filter_map(Refusal::find_failing_sink));
+    Ok(failing)
 }
 
 /// Compares the versions and configurations that a fleet's relays have recorded in its control
@@ -80,50 +85,28 @@ pub(crate) async fn examine_fleet_relays(
     fleet: &FleetTemplate,
 ) -> Result<()> {
     let group = Placement::name_group(&fleet.template.group, fleet.settings.slots)?;
-    let live = control.store.leases.relays(&group).await?;
-    compare_setups(checklist, &read_setups(control, &live).await?, &fleet.template);
+    compare_setups(checklist, &Setups::read(control, &group, false).await?, &fleet.template);
     Ok(())
 }
 
-/// The newest version and configuration fingerprint that each relay has recorded in the history, by
-/// the relay's id.
-type Setups = BTreeMap<String, RelaySetup>;
-
-/// Reads the version and the configuration fingerprint of each `live` relay from the history. A
-/// relay that has not recorded them is left out.
-async fn read_setups(opened: &OpenSource, live: &[RelayId]) -> Result<Setups> {
-    let mut setups = BTreeMap::new();
-    let mut before = None;
-    for _ in 0..PAGES {
-        if setups.len() == live.len() {
-            break;
-        }
-        let entries = opened.store.history.list(before, PAGE).await?;
-        let Some(oldest) = entries.last() else { break };
-        before = Some(oldest.number);
-        for entry in &entries {
-            let actor = &entry.action.actor;
-            let is_live = live.iter().any(|relay| relay.as_str() == actor);
-            if is_live && let Some(setup) = find_setup(entry).and_then(RelaySetup::parse) {
-                setups.entry(actor.clone()).or_insert(setup);
-            }
-        }
-    }
-    Ok(setups)
-}
-
+/// Fingerprints are compared within one version, because each computes them in its own way.
 fn compare_setups(checklist: &mut Checklist, setups: &Setups, config: &Config) {
-    let versions = BTreeSet::from_iter(setups.values().map(|setup| &setup.version));
-    let fingerprints = BTreeSet::from_iter(setups.values().map(|setup| &setup.fingerprint));
-    let all: Vec<_> =
-        setups.iter().map(|(relay, setup)| format!("{relay:?} runs {setup}")).collect();
-    let all = all.join(", ");
-    let own = config.compute_fingerprint();
+    let all =
+        setups.live.iter().map(|Record { relay, setup, .. }| format!("{relay:?} runs {setup}"));
+    let all = Vec::from_iter(all).join(", ");
+    let conflict = setups.describe_fresh_conflict(SystemClock.now());
+    let conflict = conflict.map(|text| Finding::new(text, codes::RELAYS_DISAGREE.remedy));
+    let pairs = setups.live.iter().map(|one| (&one.setup.version, &one.setup.fingerprint));
+    let pairs = BTreeSet::from_iter(pairs);
+    let versions = BTreeSet::from_iter(pairs.iter().map(|(version, _)| version));
+    let (version, own) = (describe_version(), config.compute_fingerprint());
     let is_whole = config.sinks.iter().all(|sink| sink.chosen.section.unresolved.is_empty());
-    let is_other = fingerprints.len() == 1 && !fingerprints.contains(&own);
+    let is_other = pairs.len() == 1 && pairs.iter().all(|it| *it.0 == version && *it.1 != own);
+    checklist.record(codes::RELAYS_CONFIGURATIONS, conflict);
+    let is_reported = setups.has_conflict();
     for (id, is_found, found) in [
         (codes::RELAYS_VERSIONS, versions.len() > 1, all.clone()),
-        (codes::RELAYS_CONFIGURATIONS, fingerprints.len() > 1, all.clone()),
+        (codes::RELAYS_CONFIGURATIONS, pairs.len() > versions.len() && !is_reported, all.clone()),
         (
             codes::RELAYS_RELOAD,
             is_other && is_whole && !config.sinks.is_empty(),

@@ -65,13 +65,16 @@ pub(crate) async fn examine_source(
         Err(error) => checklist.record_error(codes::SOURCE_HEALTH, &error),
     }
     let examined = run_bounded(examine_relays(&mut checklist, &opened, config, refusals)).await;
-    if let Err(error) = examined {
+    let failing = examined.unwrap_or_else(|error| {
         checklist.skip(codes::RELAYS_VERSIONS, &error.chain());
-    }
-    let failing: Vec<_> = refusals.iter().filter_map(Refusal::find_failing_sink).collect();
-    let unexplained = progress.list_warnings(config, &failing);
-    if unexplained.iter().all(|notice| notice.code != Some(codes::CONSUMER_STALLED)) {
-        checklist.downgrade_to_note(codes::CONSUMER_STALLED, "correct the problem of its sink");
+        Vec::new()
+    });
+    let setups = run_bounded(async { Ok(progress.read_setups(&opened, config).await) }).await;
+    let warnings = progress.find_warnings(config, &failing, &setups.unwrap_or_default());
+    checklist.record_notices(codes::SOURCE_HEALTH, &warnings);
+    if progress.consumers.is_empty() {
+        let remedy = "start postrider run; no relay has run here yet";
+        checklist.downgrade_to_note(codes::RELAYS_RUNNING, remedy);
     }
     checklist
 }
@@ -83,15 +86,10 @@ async fn examine_progress(
 ) -> Result<Progress> {
     let flatten = |error| Error::transient(format!("{error:#}")).with_code(find_code(&error));
     let progress = Progress::read(opened, config.group.clone()).await.map_err(flatten)?;
-    checklist.record_notices(codes::SOURCE_HEALTH, &progress.list_warnings(config, &[]));
     let idle_filters = describe_idle_filters(&progress.consumers, &progress.filtered);
     checklist.record_notices(codes::SOURCE_ADVICE, &idle_filters);
     let skipped = describe_skipped(opened, config, &progress).await?;
     checklist.record_notices(codes::SOURCE_ADVICE, skipped.as_slice());
-    if progress.consumers.is_empty() {
-        let remedy = "start postrider run; no relay has run here yet";
-        checklist.downgrade_to_note(codes::RELAYS_RUNNING, remedy);
-    }
     config.source.adapter.examine_group(opened, &config.group, checklist).await?;
     Ok(progress)
 }

@@ -33,8 +33,12 @@ const GROUP_PREFIX: &str = "postrider/postings/";
 /// The marks of a head and of a detail. They are a stored format.
 const HEAD: &str = "head";
 const DETAIL: &str = "detail";
+/// The mark of a piece of a detail that is too long for one name. Releases up to 0.1.2 ignore it.
+const PIECE: &str = "piece";
+/// The bytes of text in one piece. They leave room for the author, the mark and the piece's place.
+const PIECE_BYTES: usize = 200;
 
-/// The texts of one relay. Each may have about 230 bytes.
+/// The texts of one relay. The head may have about 230 bytes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Posting {
     pub(crate) head: String,
@@ -78,8 +82,10 @@ impl Bulletin {
     /// changed, that takes one call of the store.
     pub(crate) async fn exchange(&mut self, own: &Posting) -> Result<Postings> {
         let head = self.build_name(HEAD, &own.head)?;
-        let details: BTreeSet<RelayId> =
-            own.details.iter().map(|text| self.build_name(DETAIL, text)).collect::<Result<_>>()?;
+        let mut details = BTreeSet::new();
+        for text in &own.details {
+            details.extend(self.build_detail(text)?);
+        }
         let began = Instant::now();
         let is_due = began >= self.renew_at;
         for detail in &details {
@@ -125,20 +131,51 @@ impl Bulletin {
         RelayId::new(format!("{}{mark} {text}", self.prefix))
     }
 
+    /// Returns the names that store a detail. Each piece has the hash of the whole text, and ends
+    /// with a dot, because SQL Server ignores a space at the end of a name.
+    fn build_detail(&self, text: &str) -> Result<Vec<RelayId>> {
+        if let Ok(name) = self.build_name(DETAIL, text) {
+            return Ok(vec![name]);
+        }
+        let mut names = Vec::new();
+        let mut rest = text;
+        while !rest.is_empty() {
+            let piece;
+            (piece, rest) = rest.split_at(rest.floor_char_boundary(PIECE_BYTES));
+            let piece = format!("{} {:03} {piece}.", hash_text(text), names.len());
+            names.push(self.build_name(PIECE, &piece)?);
+        }
+        Ok(names)
+    }
+
     fn is_own(&self, name: &RelayId) -> bool {
         name.as_str().starts_with(&self.prefix)
     }
 
     fn parse_names(&self, names: &[RelayId]) -> Postings {
         let mut postings = Postings::new();
-        for name in names.iter().filter(|name| !self.is_own(name)) {
+        let mut wholes = BTreeMap::<(u32, &str), String>::new();
+        // The order puts the pieces of a detail in their places.
+        for name in BTreeSet::from_iter(names.iter().filter(|name| !self.is_own(name))) {
             let Some((author, rest)) = name.as_str().split_once(' ') else { continue };
             let Ok(author) = author.parse::<u32>() else { continue };
             let posting = postings.entry(author).or_default();
             match rest.split_once(' ') {
                 Some((HEAD, text)) => posting.head = text.to_owned(),
                 Some((DETAIL, text)) => posting.details.push(text.to_owned()),
+                Some((PIECE, text)) => {
+                    if let [hash, _, piece] = Vec::from_iter(text.splitn(3, ' '))[..] {
+                        let whole = wholes.entry((author, hash)).or_default();
+                        whole.push_str(piece.strip_suffix('.').unwrap_or(piece));
+                    }
+                }
                 _ => {}
+            }
+        }
+        for ((author, hash), text) in wholes {
+            // A detail lacks pieces while it is written or deleted.
+            if hash_text(&text).to_string() == hash {
+                postings.entry(author).or_default().details.push(text);
             }
         }
         postings.retain(|_, posting| !posting.head.is_empty());

@@ -9,10 +9,12 @@ use postrider_core::{
     Action, ActiveControl, ConsumerName, Control, DeadLetterFilter, DeadLetterState, Key, Notice,
     PartitionId, Position, RelayId, codes, pluralise,
 };
+use serde_json::Value as Json;
 
 use crate::config::Config;
 use crate::error::{SourceContext, Usage};
 use crate::history_format::format_tables_suffix;
+use crate::rename::is_rename_guard;
 #[doc(hidden)]
 pub use crate::unreadable::Unreadable;
 
@@ -115,7 +117,10 @@ impl<'a> Operator<'a> {
     /// Returns the pauses that [`resume`](Self::resume) would remove.
     #[doc(hidden)]
     pub async fn plan_resume(&self, scope: &Scope) -> Result<Vec<Control>> {
-        let controls = self.list_controls().await?.into_iter().map(|active| active.control);
+        let mut controls = self.list_controls().await?;
+        // Under its former name, a renamed sink would send all events again.
+        controls.retain(|active| scope.sink.is_some() || !is_rename_guard(active));
+        let controls = controls.into_iter().map(|active| active.control);
         Ok(controls.filter(|control| scope.is_match(control)).collect())
     }
 
@@ -297,11 +302,16 @@ impl<'a> Operator<'a> {
     /// Records an action that is done already. A failure to record cannot undo the action, so the
     /// failure is only logged.
     pub async fn record_done(&self, verb: &str, detail: String) {
-        if let Err(error) = self.record(verb, detail).await {
+        self.record_with_facts(verb, detail, Json::Null).await;
+    }
+
+    pub(crate) async fn record_with_facts(&self, verb: &str, detail: String, facts: Json) {
+        let (history, action) = (&self.opened.store.history, self.describe_action(verb, detail));
+        if let Err(error) = history.record_with_facts(action, facts, &|_| false, &[]).await {
             tracing::warn!(
                 event = "history_write_failed",
                 verb,
-                error = format!("{error:#}"),
+                error = error.chain(),
                 "the action was done, but could not be recorded in the history"
             );
         }
@@ -349,11 +359,14 @@ impl<'a> Operator<'a> {
         remove: &(dyn Fn(&Control) -> bool + Sync),
         add: &[Control],
     ) -> Result<u64> {
-        let actor = self.actor.clone();
-        let reason = self.reason.clone();
-        let action = Action { actor, verb: verb.to_owned(), detail, reason };
+        let action = self.describe_action(verb, detail);
         let recorded = self.opened.store.history.record(action, remove, add).await;
         recorded.source_context("write the history")
+    }
+
+    pub(crate) fn describe_action(&self, verb: &str, detail: String) -> Action {
+        let (actor, reason) = (self.actor.clone(), self.reason.clone());
+        Action { actor, verb: verb.to_owned(), detail, reason }
     }
 
     /// Returns the named sink, or all sinks. If the configuration has no sinks, the consumers that
@@ -412,7 +425,14 @@ pub fn describe_control(active: &ActiveControl) -> Option<Notice> {
 pub fn describe_pause(active: &ActiveControl, selection: &str) -> Option<Notice> {
     let control = &active.control;
     let origin = active.describe_origin();
-    let text = format!("{control} was paused {origin}; postrider resume{selection} ends the pause");
+    let text = if is_rename_guard(active) {
+        format!(
+            "{control} was paused {origin}; give it its new name in the file; for a new sink of \
+             this name, postrider resume --sink NAME{selection} ends the pause"
+        )
+    } else {
+        format!("{control} was paused {origin}; postrider resume{selection} ends the pause")
+    };
     split_pause(control).map(|_| codes::CONTROLS_PAUSED.notice(text))
 }
 

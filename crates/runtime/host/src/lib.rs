@@ -24,13 +24,20 @@ mod local_metrics;
 #[doc(hidden)]
 pub mod owner;
 pub mod partitions;
+#[doc(hidden)]
+pub mod plan;
 mod platform;
 pub mod progress;
+mod reason;
 pub mod reload;
+#[doc(hidden)]
+pub mod rename;
 pub mod replay;
 mod route;
 mod running;
 pub mod serve;
+#[doc(hidden)]
+pub mod setups;
 pub mod stand_in;
 mod start;
 pub mod tls;
@@ -38,7 +45,8 @@ mod unreadable;
 
 pub use fleet::{Fleet, FleetHandle};
 pub use gauges::to_f64;
-pub use handle::{Reason, RouteHandle};
+pub use handle::RouteHandle;
+pub use reason::Reason;
 pub use route::{Route, run_routes};
 pub use running::{ProgressSnapshot, RunningRelay, StartResult};
 #[doc(hidden)]

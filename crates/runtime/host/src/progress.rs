@@ -19,6 +19,8 @@ use crate::config::Config;
 use crate::control::describe_pause;
 use crate::error::SourceContext;
 use crate::partitions::{Standing, read_standing};
+use crate::rename::{is_half_renamed, is_leftover};
+use crate::setups::Setups;
 
 /// A consumer with pending events whose checkpoint has not moved for this long is stuck or dead.
 const STALE_AFTER: Duration = Duration::from_secs(60);
@@ -77,24 +79,15 @@ pub fn sum_by_consumer(progress: &[ConsumerProgress]) -> BTreeMap<&ConsumerName,
     totals
 }
 
-/// Describes the consumers that are not in the configuration. Their pending events are never
-/// pruned.
-pub(crate) fn describe_unknown_consumers(
-    progress: &[ConsumerProgress],
-    config: &Config,
-) -> Vec<Notice> {
-    let file = config.file.display();
+/// Describes a consumer that is not in the configuration. Its pending events are never pruned.
+pub(crate) fn describe_stray(name: &ConsumerName, pending: u64, config: &Config) -> Notice {
+    let (name, file) = (name.as_str(), config.file.display());
     let selection = config.format_selection();
-    let describe = |(name, total): (&ConsumerName, Total)| {
-        let name = name.as_str();
-        let (code, harm) = config.source.adapter.describe_stray(total.pending);
-        code.notice(format!(
-            "consumer {name:?} is not a sink in {file}: {harm}; if the consumer is no longer \
-             used, remove it: postrider consumers remove {name:?}{selection}"
-        ))
-    };
-    let totals = sum_by_consumer(progress).into_iter();
-    totals.filter(|(name, _)| !config.has_consumer(name)).map(describe).collect()
+    let (code, harm) = config.source.adapter.describe_stray(pending);
+    code.notice(format!(
+        "consumer {name:?} is not a sink in {file}: {harm}; if the consumer is no longer used, \
+         remove it: postrider consumers remove {name:?}{selection}"
+    ))
 }
 
 /// Describes each consumer whose filter has dropped many events and let none through. That may be
@@ -225,8 +218,31 @@ impl Progress {
     /// Returns the warnings, one sentence each, with the remedy. The sinks in `failing` get no
     /// warning about a stall, because the caller reports the cause.
     pub fn list_warnings(&self, config: &Config, failing: &[ConsumerName]) -> Vec<Notice> {
+        self.find_warnings(config, failing, &Setups::default())
+    }
+
+    /// Reads what the live relays run, if that can explain or cause a warning. An error gives no
+    /// setups, because the caller's other reads report a failing database. Not public API.
+    #[doc(hidden)]
+    pub async fn read_setups(&self, opened: &OpenSource, config: &Config) -> Setups {
+        let has_strays = self.consumers.iter().any(|row| !config.has_consumer(&row.consumer));
+        if self.relays.is_empty() && !has_strays {
+            return Setups::default();
+        }
+        Setups::read(opened, &self.group, has_strays).await.unwrap_or_default()
+    }
+
+    /// Works like [`list_warnings`](Self::list_warnings), and knows what the live relays run. Not
+    /// public API.
+    #[doc(hidden)]
+    pub fn find_warnings(
+        &self,
+        config: &Config,
+        failing: &[ConsumerName],
+        setups: &Setups,
+    ) -> Vec<Notice> {
         let selection = config.format_selection();
-        let controls = || self.controls.iter();
+        let controls = || self.controls.iter().filter(|it| !is_leftover(it, config));
         let mut warnings =
             Vec::from_iter(controls().filter_map(|it| describe_pause(it, &selection)));
         warnings.extend(controls().filter_map(|it| self.describe_drain(it, &selection)));
@@ -240,36 +256,21 @@ impl Progress {
                 self.group.as_str()
             )));
         }
-        if !config.sinks.is_empty() {
-            warnings.extend(describe_unknown_consumers(&self.consumers, config));
-        }
-        let is_explained = |name| failing.contains(name) || self.is_paused_where_pending(name);
-        for (name, total) in totals.iter().filter(|(name, _)| !is_explained(name)) {
-            if self.is_stale(name, total, config) {
-                let still = self.now.since(total.moved);
-                let who = describe_consumer(name, config);
-                let name = name.as_str();
-                let dead = if still > DEAD_AFTER {
-                    format!(
-                        "; the events cannot be pruned; if the consumer is no longer used, run \
-                         postrider consumers remove {name:?}{selection}"
-                    )
-                } else {
-                    String::new()
-                };
-                warnings.push(codes::CONSUMER_STALLED.notice(format!(
-                    "the checkpoint of {who} has not advanced for {}, and {} {} pending; \
-                     {STALL_REMEDY}{dead}",
-                    format_duration(still),
-                    pluralise(total.pending, "event"),
-                    if total.pending == 1 { "is" } else { "are" }
-                )));
-            } else {
-                warnings.extend(self.describe_stall(name, config));
+        warnings.extend(setups.find_lasting_conflict(self.now));
+        let is_renamed = |name| is_half_renamed(name, &self.controls, config);
+        for (name, total) in totals.iter().filter(|_| !config.sinks.is_empty()) {
+            if !config.has_consumer(name) && !setups.is_run_elsewhere(name) && !is_renamed(name) {
+                warnings.push(describe_stray(name, total.pending, config));
             }
         }
+        let is_explained =
+            |name| failing.contains(name) || self.is_paused_where_pending(name) || is_renamed(name);
+        for (name, total) in totals.iter().filter(|(name, _)| !is_explained(name)) {
+            let stale = self.describe_stale(name, total, config);
+            warnings.extend(stale.or_else(|| self.describe_stall(name, config)));
+        }
         for sink in &config.sinks {
-            if !totals.contains_key(&sink.options.name) {
+            if !totals.contains_key(&sink.options.name) && !is_renamed(&sink.options.name) {
                 let name = sink.options.name.as_str();
                 warnings.push(codes::CONSUMER_NEW.notice(format!(
                     "sink {name:?} has no checkpoint yet, because it has never run"
@@ -307,6 +308,35 @@ impl Progress {
         !(is_new && (self.has_relay() || self.leases.is_empty()))
             && self.is_waiting(name, total, config)
             && self.now.since(total.moved) > STALE_AFTER
+    }
+
+    fn describe_stale(
+        &self,
+        name: &ConsumerName,
+        total: &Total,
+        config: &Config,
+    ) -> Option<Notice> {
+        if !self.is_stale(name, total, config) {
+            return None;
+        }
+        let still = self.now.since(total.moved);
+        let who = describe_consumer(name, config);
+        let (name, selection) = (name.as_str(), config.format_selection());
+        let dead = if still > DEAD_AFTER {
+            format!(
+                "; the events cannot be pruned; if the consumer is no longer used, run postrider \
+                 consumers remove {name:?}{selection}"
+            )
+        } else {
+            String::new()
+        };
+        Some(codes::CONSUMER_STALLED.notice(format!(
+            "the checkpoint of {who} has not advanced for {}, and {} {} pending; \
+             {STALL_REMEDY}{dead}",
+            format_duration(still),
+            pluralise(total.pending, "event"),
+            if total.pending == 1 { "is" } else { "are" }
+        )))
     }
 
     fn describe_overdue(&self) -> Option<Notice> {

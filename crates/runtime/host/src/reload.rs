@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use postrider_adapter::{STORED_KEYS, Tables};
-use postrider_core::{ActiveControl, Control, GroupName};
+use postrider_core::{ActiveControl, Control, GroupName, Notice};
 use postrider_relay::RelaySinks;
 use postrider_settings::Problems;
 use tokio::sync::{Notify, watch};
@@ -18,11 +18,15 @@ use crate::history_format::{
     RELOAD_FAILED, RELOADED_PARTLY, STARTED, format_detail, has_same_tables,
 };
 pub use crate::history_format::{RELOADED, RelaySetup, find_setup, format_request_reason};
+use crate::plan::Plan;
 use crate::running::RunningRelay;
+use crate::setups::format_facts;
 use crate::start::{Observer, RouteOptions};
 
 /// The timeout for writing a history entry. A database that hangs must not delay the next reload.
 pub(crate) const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a reload waits to learn what the new sinks will do.
+const PLAN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often the file is checked for edits. This is long enough that an operator usually reloads
 /// before the relay warns of an edit.
@@ -79,6 +83,7 @@ impl Reloader {
         // against the running readers.
         Problems::check(&merged.file, merged.check_consumer_names())?;
         let (sinks, mut changes) = self.select_sinks(&old, &merged, built);
+        let plan = self.read_plan(&old, &merged).await;
         let opened = Arc::clone(&self.running.opened);
         let tables = if source.kind == old.source.kind { opened.tables.as_deref() } else { None };
         let is_changed = !old.list_source_changes(&merged.source).is_empty();
@@ -117,7 +122,9 @@ impl Reloader {
             changes.push("log level changed".to_owned());
         }
         merged.log_former_keys();
-        let warnings = merged.former_keys.iter().map(|notice| notice.text.clone()).collect();
+        let mut warnings = Notice::into_texts(merged.former_keys.clone());
+        plan.iter().for_each(Plan::log);
+        warnings.extend(plan.iter().flat_map(Plan::list_sentences));
         self.config.send_replace(Arc::new(merged));
         let changes =
             if changes.is_empty() { "no sink changed".into() } else { changes.join(", ") };
@@ -131,6 +138,17 @@ impl Reloader {
         let verb = if left_out.is_empty() { RELOADED } else { RELOADED_PARTLY };
         let notes = [vec![changes], left_out, warnings].concat();
         Ok((verb, format_detail(&self.config.borrow(), &notes)))
+    }
+
+    /// Finds out what the new sinks will do. A reload must work while the database is down, so it
+    /// can do without.
+    async fn read_plan(&self, old: &Config, new: &Config) -> Option<Plan> {
+        let before = old.mark_sinks();
+        if before == new.mark_sinks() {
+            return None;
+        }
+        let plan = Plan::read_changes(&self.running.opened, new, Some(before));
+        tokio::time::timeout(PLAN_TIMEOUT, plan).await.ok()?.ok()
     }
 
     /// Reads the file and builds its sinks, on a thread that may block.
@@ -200,7 +218,8 @@ impl Reloader {
         let actor = self.running.id.to_string();
         let operator = Operator { opened: &self.running.opened, config: &config, actor, reason };
         // A timeout is ignored, because the relay itself reports a database that does not answer.
-        let _ = tokio::time::timeout(RECORD_TIMEOUT, operator.record_done(verb, detail)).await;
+        let record = operator.record_with_facts(verb, detail, format_facts(&config));
+        let _ = tokio::time::timeout(RECORD_TIMEOUT, record).await;
     }
 }
 

@@ -221,10 +221,11 @@ impl Route {
             check_sinks(&sinks, &mut tasks);
         } else {
             let probes = SinkProbes::start(relay.status(), relay.sinks());
-            let (group, config) = (config.group.clone(), Arc::clone(&config));
+            let (group, config) = (config.group.clone(), current.subscribe());
             let share = reports::share(running.clone(), probes, config, idle_poll, stop.clone());
             sharing.spawn(share.in_current_span());
             tasks.spawn(discards::share(running.clone(), group));
+            tasks.spawn(health::watch_setups(route.clone(), running.clone()));
             tasks.spawn(health::watch_source(running.clone(), idle_poll));
             tasks.spawn(capture(metrics.clone(), health::export(route, running.clone()).boxed()));
         }

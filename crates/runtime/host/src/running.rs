@@ -14,10 +14,11 @@ use postrider_core::{
 use postrider_relay::{Relay, RelayStatus, SystemClock};
 use tokio::sync::watch;
 
-use crate::handle::Reason;
 use crate::health::reports::Report;
 use crate::partitions::add_successors;
 use crate::progress::{Progress, count_later};
+use crate::reason::Reason;
+use crate::setups::Setups;
 
 /// How long events in successor partitions are counted. The time is short, because delivery uses
 /// the same connections.
@@ -40,6 +41,8 @@ pub struct RunningRelay {
     pub(crate) labels: Vec<Label>,
     /// What the other relays of the group have posted.
     pub(crate) peers: watch::Sender<Vec<Report>>,
+    /// What the live relays run. It is empty while this relay is alone with its consumers.
+    pub(crate) setups: watch::Sender<Arc<Setups>>,
     /// The problems that the source last reported about itself.
     pub(crate) attention: watch::Sender<Vec<Notice>>,
     /// Whether a dead letter waited for an operator at the last count.
@@ -70,10 +73,10 @@ pub struct ProgressSnapshot {
 impl RunningRelay {
     pub(crate) fn new(relay: &Relay, opened: Arc<OpenSource>, route: Option<&str>) -> Self {
         let labels = Vec::from_iter(route.map(|route| ("route", route.to_owned())));
-        let (progress, log, peers, attention, any_parked) = Default::default();
+        let (progress, log, peers, setups, attention, any_parked) = Default::default();
         let id = relay.id().clone();
         let status = relay.status();
-        Self { id, status, opened, progress, log, labels, peers, attention, any_parked }
+        Self { id, status, opened, progress, log, labels, peers, setups, attention, any_parked }
     }
 
     /// Returns the faults of the group's other relays, from memory. Not public API.

@@ -20,7 +20,7 @@ use crate::error::{NotReady, Usage, find_code};
 use crate::health::{reach, shorten_advice};
 use crate::local_metrics::LocalMetrics;
 use crate::owner;
-use crate::progress::describe_unknown_consumers;
+use crate::plan::Plan;
 use crate::running::RunningRelay;
 
 /// How long delivery waits for the first lines of the log.
@@ -124,7 +124,7 @@ pub(crate) fn log_notice(notice: &Notice) {
 /// Logs what needs attention, and then what the relay delivers. If the database is slow to count,
 /// one of `tasks` logs what needs attention later.
 pub(crate) async fn log_start(config: &Config, relay: &RunningRelay, tasks: &mut JoinSet<()>) {
-    let mut logging = Box::pin(log_findings(config.clone(), Arc::clone(&relay.opened)));
+    let mut logging = Box::pin(log_findings(config.clone(), relay.clone()));
     if tokio::time::timeout(MAX_START_DELAY, &mut logging).await.is_err() {
         tasks.spawn(logging.in_current_span());
     }
@@ -139,10 +139,12 @@ pub(crate) async fn log_start(config: &Config, relay: &RunningRelay, tasks: &mut
     );
 }
 
-async fn log_findings(config: Config, opened: Arc<OpenSource>) {
-    match opened.store.checkpoints.progress().await {
-        Ok(progress) => {
-            describe_unknown_consumers(&progress, &config).iter().for_each(log_notice);
+async fn log_findings(config: Config, relay: RunningRelay) {
+    let opened = &relay.opened;
+    match Plan::read_changes(opened, &config, None).await {
+        Ok(plan) => {
+            plan.log();
+            relay.setups.send_replace(Arc::new(plan.setups));
         }
         // This is only a warning, because the relay meets the same error and retries.
         Err(error) => tracing::warn!(

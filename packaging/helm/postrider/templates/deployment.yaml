@@ -4,8 +4,8 @@ metadata:
   {{- include "postrider.metadata" . | nindent 2 }}
 spec:
   replicas: {{ .Values.replicas }}
-  # A new relay is ready before an old one drains and releases its leases.
-  minReadySeconds: 5
+  # A new relay whose events fail is not ready after about 20 s. The old one runs until then.
+  minReadySeconds: 45
   strategy:
     type: RollingUpdate
     rollingUpdate:

@@ -10,6 +10,12 @@ const JSONL_ENDINGS: [&str; 2] = [".jsonl", ".ndjson"];
 /// The parameters that are known to hold no secret. `id` is the end of `User ID`.
 const PUBLIC_PARAMETERS: &str =
     "database dbname host id port server socket ssl ssl-mode sslmode user username";
+/// Keywords of Npgsql and MySqlConnector that SqlClient does not have.
+const FOREIGN_KEYWORDS: &str = "port username sslmode searchpath includeerrordetail \
+    maximumpoolsize minimumpoolsize charset characterset allowuservariables \
+    allowpublickeyretrieval treattinyasboolean convertzerodatetime";
+const SQLSERVER_KEYWORDS: &str =
+    "initialcatalog encrypt trusted_connection multipleactiveresultsets authentication";
 /// A word of this length in a webhook's path counts as a token, if it has a digit.
 const TOKEN_CHARS: usize = 6;
 /// From this length on, a capital is enough. Slack's tokens have 24 characters.
@@ -63,11 +69,44 @@ pub(super) fn find_source_kind(address: &str) -> Option<&'static str> {
         _ if is_file(&address, &SQLITE_ENDINGS) => "sqlite",
         // The drivers of MySQL and of SQL Server both write this.
         _ if has("uid=") => return None,
+        _ if is_foreign_to_sqlserver(&address) && !is_only_sqlserver(&address) => return None,
         _ if has("server=") || has("catalog=") => "sqlserver",
         _ if has("source=") && (has("id=") || has("database=")) => "sqlserver",
         _ if find_data_source(&address).is_some() => "sqlite",
         _ => return None,
     })
+}
+
+/// Returns a connection string's keywords and values in lower case, without their spaces.
+fn list_pairs(address: &str) -> Vec<(String, String)> {
+    let text = address.replace(' ', "").to_ascii_lowercase();
+    let pairs = text.split(';').filter_map(|part| part.split_once('='));
+    pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+}
+
+/// Returns whether a connection string has a keyword that SqlClient refuses, or the login or the
+/// host of a typical PostgreSQL or MySQL.
+fn is_foreign_to_sqlserver(address: &str) -> bool {
+    list_pairs(address).iter().any(|(name, value)| match name.as_str() {
+        "user" | "userid" => value == "root" || value.starts_with("postgres"),
+        "server" | "datasource" => {
+            ["postgres", "mysql", "mariadb"].iter().any(|word| value.contains(word))
+        }
+        name => FOREIGN_KEYWORDS.split(' ').any(|known| known == name),
+    })
+}
+
+/// Returns whether an address has a form that only SQL Server's drivers use.
+pub(super) fn is_only_sqlserver(address: &str) -> bool {
+    let has_sign = |(name, value): &(String, String)| match name.as_str() {
+        "user" | "userid" => value == "sa",
+        "server" | "datasource" => {
+            ["tcp:", "\\", ",1433", ".database.windows.net"].iter().any(|it| value.contains(it))
+        }
+        name => SQLSERVER_KEYWORDS.split(' ').any(|known| known == name),
+    };
+    matches!(find_scheme(&address.to_ascii_lowercase()), Some("sqlserver" | "mssql"))
+        || list_pairs(address).iter().any(has_sign)
 }
 
 /// Returns the kind of sink for a destination's address.

@@ -95,3 +95,35 @@ fn a_setting_may_be_a_list_or_a_table() {
     assert_eq!(file["sink"][0]["include_topics"], toml::Value::from(vec!["a", "b"]));
     assert_eq!(file["sink"][0]["headers"]["x-team"].as_str(), Some("shop"));
 }
+
+#[test]
+fn a_connection_string_is_taken_for_sql_server_only_if_it_can_be_one() {
+    let new = |text: &str| {
+        let home = Home::new();
+        let done = home.command(&["config", "new", "env:DB", "-"]).env("DB", text).output();
+        let done = done.expect("started");
+        (done.status.code(), String::from_utf8_lossy(&done.stderr).into_owned())
+    };
+    for text in [
+        "Server=localhost;Database=shop;Username=app;Password=x",
+        "Server=localhost;Port=5433;Database=shop;User Id=app;Password=x",
+        "User Id=postgres.abc;Password=x;Server=pooler.example.com;Database=postgres",
+        "Data Source=localhost;Database=shop;User ID=app;Password=x;SSL Mode=Required",
+        "server=localhost;user=root;password=x;database=shop",
+    ] {
+        let (code, error) = new(text);
+        assert!(code == Some(2) && error.contains("--set source.kind"), "{text}: {error}");
+    }
+    if cfg!(feature = "sqlserver") {
+        let (code, note) = new("Server=localhost;Database=shop;User Id=app;Password=x");
+        assert!(code == Some(0) && note.contains("taken for SQL Server"), "{note}");
+        let plain = new("Server=tcp:localhost,1433;Initial Catalog=shop;User Id=app;Password=x");
+        assert_eq!(plain, (Some(0), String::new()));
+    }
+}
+
+#[test]
+fn a_destination_without_a_scheme_gets_an_example_for_kafka() {
+    let done = Home::new().postrider(&["config", "new", "app.db", "localhost:9092"]);
+    done.expect(2).expect_stderr(&["kafka://HOST:9092"]);
+}

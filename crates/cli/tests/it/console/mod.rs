@@ -13,4 +13,6 @@ mod groups;
 mod rules;
 mod search;
 mod story;
+#[cfg(unix)]
+mod stuck;
 mod tasks;

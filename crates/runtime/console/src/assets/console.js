@@ -125,7 +125,7 @@ for (const input of document.querySelectorAll("[data-time]")) {
   const hint = input.nextElementSibling;
   if (hint) hint.textContent = hint.textContent.replace("time in UTC", "local time");
 }
-// On a phone, the content comes first: filters are folded.
+// On a phone, the content comes first: the menu and the filters are folded.
 if (matchMedia("(max-width: 52rem)").matches) {
   for (const fold of document.querySelectorAll(".fold")) fold.open = false;
 }

@@ -10,6 +10,7 @@ use postrider_host::Reason;
 use postrider_host::control::split_pause;
 use postrider_host::health::Health;
 use postrider_host::progress::{Progress, describe_idle_filters};
+use postrider_host::rename::is_leftover;
 
 use crate::call::Call;
 use crate::html::{
@@ -45,6 +46,10 @@ views! {
         subject: String,
         /// The sink that fails, if the finding is about one.
         sink: Option<String>,
+        /// The relays that have the fault, if the finding is about one.
+        relays: Vec<String>,
+        /// The event that keeps failing, if the finding names one.
+        event_id: Option<String>,
         found: String,
         why: &'static str,
         remedy: String,
@@ -74,7 +79,7 @@ async fn read(call: &Call) -> ViewResult {
     let mut findings = list_findings(call, progress.as_ref(), advice.as_ref());
     findings.extend(collect(&checklist));
     findings.sort_by_key(|one| ["problem", "warning"].map(|level| one.level != level));
-    let pauses = progress.map(|progress| list_pauses(&progress.controls)).unwrap_or_default();
+    let pauses = progress.map(|progress| list_pauses(call, &progress.controls)).unwrap_or_default();
     Ok(Box::new(Attention { findings, pauses }))
 }
 
@@ -124,13 +129,15 @@ pub(super) fn list_findings(
 }
 
 fn describe_reason(reason: &Reason, relay: &str) -> Finding {
-    let Reason { effect, code, sink, text, .. } = reason;
+    let Reason { effect, code, sink, text, relays, stuck, .. } = reason;
     let is_named = reason.is_explained();
     Finding {
         id: code.id,
         level: effect.level.name(),
         subject: sink.as_ref().map_or(relay.to_owned(), |sink| format!("sink {sink}")),
         sink: sink.as_ref().map(ToString::to_string),
+        relays: relays.clone(),
+        event_id: stuck.first().and_then(|event| event.id).map(|id| id.to_string()),
         found: text.clone(),
         why: if is_named { code.why } else { "events wait while the relay cannot deliver them" },
         remedy: reason.describe_remedy(),
@@ -146,6 +153,8 @@ fn collect(checklist: &Checklist) -> Vec<Finding> {
             level: level.name(),
             subject: checklist.subject.clone(),
             sink: None,
+            relays: Vec::new(),
+            event_id: None,
             found: one.found,
             why: check.why,
             remedy: one.remedy,
@@ -154,7 +163,7 @@ fn collect(checklist: &Checklist) -> Vec<Finding> {
     all
 }
 
-pub(super) fn list_pauses(controls: &[ActiveControl]) -> Vec<Pause> {
+pub(super) fn list_pauses(call: &Call, controls: &[ActiveControl]) -> Vec<Pause> {
     let describe = |active: &ActiveControl| {
         let (sink, partition, key) = split_pause(&active.control)?;
         let scope = active.control.to_string();
@@ -163,12 +172,25 @@ pub(super) fn list_pauses(controls: &[ActiveControl]) -> Vec<Pause> {
         let key = key.map(Key::to_string);
         Some(Pause { sink: sink.to_string(), partition, key, scope, origin })
     };
-    controls.iter().filter_map(describe).collect()
+    controls.iter().filter(|it| !is_leftover(it, &call.config)).filter_map(describe).collect()
 }
 
 impl Finding {
+    /// Returns whether only other relays have the fault.
+    pub(super) fn is_only_elsewhere(&self, call: &Call) -> bool {
+        let own = call.started.as_ref().map_or("", |running| running.id.as_str());
+        !self.relays.is_empty() && self.relays.iter().all(|relay| relay != own)
+    }
+
     /// Shows a link to the page where the cause can be seen or corrected.
-    pub(super) fn render_link(&self) -> Markup {
+    pub(super) fn render_link(&self, call: &Call) -> Markup {
+        if let Some(id) = self.event_id.as_ref().filter(|_| call.config.source.adapter.has_outbox())
+        {
+            return html! { a.button href=(build_link("/event", &[("id", id)])) { "Show the event" } };
+        }
+        if self.is_only_elsewhere(call) {
+            return html! { a.button href="/relays" { "Show relays" } };
+        }
         if let Some(sink) = &self.sink {
             let url = build_link("/sink", &[("sink", sink)]);
             return html! { a.button href={ (url) "#failures" } { "Show its failures" } };
@@ -177,7 +199,7 @@ impl Finding {
             "letters.parked" => ("Show parked dead letters", "/dead-letters?state=parked"),
             "consumer.stray" => ("Show its checkpoint", "/consumers"),
             "consumer.stalled" => ("Show partitions", "/partitions"),
-            "relays.running" => ("Show relays", "/relays"),
+            "relays.running" | "relays.disagree" => ("Show relays", "/relays"),
             _ => return html! {},
         };
         html! { a.button href=(path) { (label) } }
@@ -221,7 +243,7 @@ impl View for Attention {
                         ("Why it matters", render_text(one.why)),
                         ("Remedy", render_message(&one.remedy)),
                     ]))
-                    (one.render_link())
+                    (one.render_link(call))
                 }
             }
             p.note {

@@ -3,14 +3,18 @@
 //! Invariant: a page calls an event "confirmed" only if this relay has a record of its delivery. A
 //! checkpoint proves none, because it also passes events that were dropped or left out.
 
+use std::collections::HashSet;
+
 use anyhow::Result;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use maud::{Markup, html};
 use postrider_adapter::text::{format_size, format_time};
 use postrider_core::{
-    ConsumerProgress, DeadLetter, DeadLetterFilter, DeadLetterId, Entry, Key, StartFrom,
+    ConsumerName, ConsumerProgress, DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState,
+    Entry, EventId, Key, StartFrom,
 };
+use postrider_host::Reason;
 use postrider_host::error::SourceContext;
 
 use super::attempts::Attempt;
@@ -25,6 +29,8 @@ use crate::search::{EventHead, Match};
 const CHUNK: usize = 5;
 /// The most dead letters of a key that are searched for an event's id.
 const MAX_DEAD_LETTERS_OF_KEY: usize = 100;
+/// The same for events of different keys. Beyond it, each event costs a query.
+const MAX_DEAD_LETTERS: usize = 500;
 /// The most bytes of a payload that are shown.
 const MAX_PAYLOAD_BYTES: usize = 16 * 1024;
 
@@ -53,6 +59,19 @@ views! {
         is_paused: bool,
         /// Whether a dead letter blocks the event's key at this sink.
         is_key_blocked: bool,
+        /// Set if a relay reports that the event keeps failing.
+        stuck: Option<Stuck>,
+    }
+
+    #[derive(Clone)]
+    struct Stuck {
+        /// The relay that holds the event's partition.
+        relay: String,
+        /// The code of the cause.
+        code: &'static str,
+        /// The status of the receiver's last answer.
+        status: Option<String>,
+        remedy: String,
     }
 
     #[derive(Clone)]
@@ -72,6 +91,8 @@ views! {
         reason: String,
         /// The code of the cause, if it has one.
         code: Option<String>,
+        /// The relay that parked it; null if that is not recorded.
+        relay: Option<String>,
         parked_at: String,
         updated_at: String,
         event: EventHead,
@@ -96,7 +117,8 @@ impl Delivery {
 
     pub(super) fn render_state(&self) -> Markup {
         let is_inferred = self.is_done() && self.confirmation.is_none();
-        let badge = render_badge(if is_inferred { "not pending" } else { self.state });
+        let state = if self.stuck.is_some() { "failing" } else { self.state };
+        let badge = render_badge(if is_inferred { "not pending" } else { state });
         let Some(id) = self.letter_id else { return badge };
         html! { a href={ "/dead-letter?id=" (id) } { (badge) } }
     }
@@ -111,6 +133,7 @@ impl Letter {
             attempts: letter.attempts.into(),
             reason: letter.reason_text().to_owned(),
             code: letter.code_id().map(str::to_owned),
+            relay: letter.relay().map(str::to_owned),
             parked_at: format_time(letter.parked_at),
             updated_at: format_time(letter.updated_at),
             event: EventHead::new(&letter.partition, &letter.entry),
@@ -137,7 +160,7 @@ pub(super) async fn list_dead_letters(
     }
 }
 
-/// Returns each event's delivery state at each sink. All `events` must have the given key.
+/// Returns each event's delivery state at each sink. If `key` is given, all `events` must have it.
 pub(super) async fn find_deliveries(
     call: &Call,
     key: Option<&Key>,
@@ -148,8 +171,10 @@ pub(super) async fn find_deliveries(
     let rows = call.store()?.checkpoints.progress().await.source_context("read checkpoints")?;
     let filtered = call.store()?.checkpoints.count_filtered().await;
     let filtered = filtered.source_context("read checkpoints")?;
-    let status = &call.require_running()?.status;
+    let (status, store) = (&call.require_running()?.status, &call.store()?.dead_letters);
     let has_outbox = call.config.source.adapter.has_outbox();
+    let reasons = call.list_reasons();
+    let limit = if key.is_some() { MAX_DEAD_LETTERS_OF_KEY } else { MAX_DEAD_LETTERS };
     let mut all = vec![Vec::new(); events.len()];
     for (index, sink) in call.config.sinks.iter().enumerate() {
         let name = &sink.options.name;
@@ -157,23 +182,25 @@ pub(super) async fn find_deliveries(
         let consumer = Some(name.clone());
         let own: Vec<_> = rows.iter().filter(|row| row.consumer == *name).collect();
         let filter = DeadLetterFilter { consumer, key: key.cloned(), ..Default::default() };
-        let mut letters = list_dead_letters(call, &filter, None, MAX_DEAD_LETTERS_OF_KEY).await?;
-        let has_more = letters.len() >= MAX_DEAD_LETTERS_OF_KEY;
-        let is_key_blocked = key.is_some() && letters.iter().any(|one| one.state != "skipped");
+        let letters = store.list_heads(&filter, None, limit).await;
+        let mut letters = letters.source_context("list dead letters")?;
+        let has_more = letters.len() >= limit;
+        let blocking = letters.iter().filter(|one| one.state != DeadLetterState::Skipped);
+        let blocked =
+            HashSet::<_>::from_iter(blocking.flat_map(|one| &one.key).map(Key::to_string));
         for (event, deliveries) in events.iter().zip(&mut all) {
             let row =
                 own.iter().copied().find(|row| is_of_feed(row) && row.partition == event.partition);
-            let id = event.head.id.as_deref();
-            let at = letters.iter().position(|one| id.is_some() && one.event.id == event.head.id);
+            let id = event.head.id.as_deref().and_then(|id| id.parse::<EventId>().ok());
+            let at = letters.iter().position(|one| id.is_some() && one.event_id == id);
             let mut letter = at.map(|at| letters.remove(at));
             if letter.is_none() && (row.is_some() || !has_outbox) && (has_more || id.is_none()) {
-                let store = &call.store()?.dead_letters;
                 let found = store.at(name, &event.partition, &event.position).await;
-                letter = found.source_context("read a dead letter")?.as_ref().map(Letter::new);
+                letter = found.source_context("read a dead letter")?.as_ref().map(Into::into);
             }
-            let find = |id: &str| status.find_delivery(name, id.parse().ok()?);
-            let confirmed = if letter.is_none() { id.and_then(find) } else { None };
-            let confirmation = confirmed
+            let confirmed = id.filter(|_| letter.is_none());
+            let confirmation = confirmed.and_then(|id| status.find_delivery(name, id));
+            let confirmation = confirmation
                 .map(|one| Confirmation { at: format_time(one.at), attempts: one.attempts.into() });
             let dropped = row.map_or(own.iter().map(|row| row.dropped).sum(), |row| row.dropped);
             let state = match infer_state(event, row, &own, has_more || !has_outbox) {
@@ -183,20 +210,36 @@ pub(super) async fn find_deliveries(
                 "passed" if gets_all && dropped == 0 => "confirmed",
                 state => state,
             };
+            let is_open = letter.is_none() && ["pending", "unknown"].contains(&state);
             deliveries.push(Delivery {
                 sink: name.to_string(),
-                state: letter.as_ref().map_or(state, |letter| letter.state),
+                state: letter.as_ref().map_or(state, |letter| letter.state.as_str()),
                 checkpoint_at: row.map(|row| format_time(row.checkpoint.updated_at)),
-                letter_id: letter.as_ref().map(|letter| letter.id),
-                attempts: letter.as_ref().map(|letter| letter.attempts),
-                reason: letter.map(|letter| letter.reason),
+                letter_id: letter.as_ref().map(|letter| letter.id.get()),
+                attempts: letter.as_ref().map(|letter| letter.attempts.into()),
+                reason: letter.map(|letter| letter.reason_text().to_owned()),
                 confirmation,
-                is_key_blocked,
+                is_key_blocked: event.head.key.as_ref().is_some_and(|key| blocked.contains(key)),
+                stuck: id.filter(|_| is_open).and_then(|id| find_stuck(&reasons, name, id)),
                 ..Delivery::default()
             });
         }
     }
     Ok(all)
+}
+
+/// Returns what a relay reports about an event that keeps failing at a sink.
+fn find_stuck(reasons: &[Reason], sink: &ConsumerName, id: EventId) -> Option<Stuck> {
+    reasons.iter().filter(|reason| reason.sink.as_ref() == Some(sink)).find_map(|reason| {
+        let at = reason.stuck.iter().position(|event| event.id == Some(id))?;
+        Some(Stuck {
+            relay: reason.relays.first()?.clone(),
+            code: reason.code.id,
+            status: reason.stuck[at].status.clone(),
+            // The remedy's command is for the first event.
+            remedy: if at == 0 { reason.describe_remedy() } else { reason.code.remedy.to_owned() },
+        })
+    })
 }
 
 /// Only a SQL feed's checkpoints can be compared with an event's position. The WAL source and

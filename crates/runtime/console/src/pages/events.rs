@@ -35,8 +35,7 @@ pub(super) const TAIL: Page = Page {
     id: "tail",
     path: "/tail",
     title: "Tail",
-    doc: "The newest events in the outbox. Enter a key to see which of them each sink has \
-          confirmed.",
+    doc: "The newest events in the outbox, and the state of each at each sink.",
     params: &[
         Param { doc: "", ..KEY },
         Param::new("topic", "Topic", Input::Text, ""),
@@ -79,7 +78,7 @@ views! {
 
     struct TailEvent {
         event: EventHead,
-        /// Empty unless the filter has a key.
+        /// One for each sink.
         deliveries: Vec<Delivery>,
     }
 
@@ -130,7 +129,7 @@ async fn read_tail(call: &Call) -> ViewResult {
         None => search.find_newest(to.unwrap_or(SystemClock.now()), end, max_age).await?,
     };
     let mut deliveries = vec![Vec::new(); found.matches.len()];
-    if key.is_some() && !found.matches.is_empty() {
+    if !found.matches.is_empty() {
         deliveries = find_deliveries(call, key.as_ref(), &found.matches).await?;
     }
     let SearchResult { matches, since, is_cut, unread_partitions } = found;
@@ -221,7 +220,9 @@ impl View for Tail {
                     ". Enter a key, topic or type to search all of them."
                 }
             }
-            @if is_newest && !self.is_cut { (self.render_last_confirmed(&sinks)) }
+            @if is_newest && !self.is_cut && call.params.get("key").is_some() {
+                (self.render_last_confirmed(&sinks))
+            }
             (render_table("events", &headings.concat(), rows.collect(), empty))
             p.note {
                 "The list shows at most " (MAX_FOUND) " events. "

@@ -3,7 +3,7 @@
 //! Invariant: leases and controls are read for each request. Only checkpoints and counts of events
 //! may come from a read some seconds ago.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use anyhow::Result;
 use maud::{Markup, html};
@@ -11,6 +11,7 @@ use postrider_adapter::text::format_time;
 use postrider_core::{Control, LeaseInfo, PartitionId};
 use postrider_host::build::describe_version;
 use postrider_host::error::SourceContext;
+use postrider_host::health::list_running;
 use postrider_host::reload::find_setup;
 use postrider_relay::RETENTION_LEASE;
 
@@ -20,7 +21,8 @@ use super::sink_list::{Sink, list_sinks};
 use crate::call::Call;
 use crate::html::{
     count, format_count, format_or_dash, format_seconds, render_action, render_badge,
-    render_filters, render_pager, render_sink, render_table, render_text, render_time,
+    render_filters, render_message, render_pager, render_sink, render_table, render_text,
+    render_time,
 };
 use crate::params::{Input, PARTITION, Param, RELAY, build_link};
 use crate::route::{Page, View, ViewResult};
@@ -52,7 +54,7 @@ pub(super) const RELAYS: Page = Page {
     id: "relays",
     path: "/relays",
     title: "Relays",
-    doc: "The running relays of this group. To see whether a relay is ready, open its own console.",
+    doc: "The running relays of this group, and what fails on each.",
     params: &[],
     shape: &Relays::SHAPE,
     needs_database: true,
@@ -103,6 +105,8 @@ views! {
         is_this: bool,
         /// One of working, idle and drained.
         state: &'static str,
+        /// The first fault that it reports.
+        problem: Option<String>,
         partitions: u64,
         /// Its version and the fingerprint of its configuration, if the recent history has them.
         setup: Option<String>,
@@ -199,12 +203,13 @@ async fn read_relays(call: &Call) -> ViewResult {
         store.history.list(None, SETUP_ENTRIES).await.source_context("read the history")?;
     let controls = history.first().map_or(&[][..], |newest| &newest.controls);
     // If the store can't list its relays, the page still shows the relays that hold a lease.
-    let mut ids = store.leases.relays(&call.config.group).await.unwrap_or_default();
+    let mut ids = list_running(&running.opened, &call.config.group).await.unwrap_or_default();
     ids.extend(leases.iter().map(|lease| lease.holder.clone()));
     ids.extend(call.find_inactive().is_none().then(|| running.id.clone()));
     let known = KnownRelays::new(call);
     let mut relays = Vec::new();
-    for id in BTreeSet::from_iter(ids) {
+    let reasons = call.list_reasons();
+    for id in ids {
         let partitions = leases.iter().filter(|lease| lease.holder == id).count() as u64;
         let drain = Control::Drain { group: call.config.group.clone(), relay: id.clone() };
         let state = match partitions {
@@ -218,7 +223,10 @@ async fn read_relays(call: &Call) -> ViewResult {
         // A member's history records no start of a relay, because the member wakes too often.
         let version =
             if is_this { Some(describe_version()) } else { known.find_version(id.as_str()) };
-        relays.push(Relay { id: id.to_string(), is_this, state, partitions, setup, version });
+        let id = id.to_string();
+        let reason = reasons.iter().find(|reason| reason.relays.contains(&id));
+        let problem = reason.filter(|_| state != "drained").map(|reason| reason.text.clone());
+        relays.push(Relay { id, is_this, state, problem, partitions, setup, version });
     }
     Ok(Box::new(Relays { relays }))
 }
@@ -228,7 +236,7 @@ async fn read_consumers(call: &Call) -> ViewResult {
     let progress = read_progress(call, true).await?;
     let is_counted = call.config.source.adapter.has_outbox();
     let now = progress.now;
-    let sinks = list_sinks(call, Some(&progress), &list_pauses(&progress.controls));
+    let sinks = list_sinks(call, Some(&progress), &list_pauses(call, &progress.controls));
     let consumers = progress.sum_by_consumer().into_iter().map(|(name, total)| Consumer {
         name: name.to_string(),
         is_sink: call.config.sinks.iter().any(|sink| sink.options.name == *name),
@@ -304,7 +312,11 @@ impl View for Relays {
                     (known.render_name(&one.id))
                     @if one.is_this { small { "this relay" } }
                 }
-                td { (render_badge(one.state)) }
+                td.wide[one.problem.is_some()] {
+                    @if let Some(problem) = &one.problem {
+                        (render_badge("problem")) small { (render_message(problem)) }
+                    } @else { (render_badge(one.state)) }
+                }
                 td.n { a href=(build_link(PARTITIONS.path, &own)) { (count(one.partitions)) } }
                 td { (render_text(setup.unwrap_or("not in the recent history"))) }
                 td.n {

@@ -70,6 +70,7 @@ impl View for OpenLetter {
                     ("Key", letter.event.render_key()),
                     ("Reason", render_text(&letter.reason)),
                     ("Code", render_text(letter.code.as_deref().unwrap_or("–"))),
+                    ("Parked by", render_text(letter.relay.as_deref().unwrap_or("–"))),
                     ("Attempts", render_text(&count(letter.attempts))),
                     ("Parked", render_time(&letter.parked_at)),
                     ("Last change", render_time(&letter.updated_at)),

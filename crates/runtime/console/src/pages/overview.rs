@@ -129,7 +129,7 @@ async fn read(call: &Call) -> ViewResult {
         progress.controls = controls;
     }
     let findings = list_findings(call, progress.as_ref(), None);
-    let pauses = progress.as_ref().map(|one| list_pauses(&one.controls)).unwrap_or_default();
+    let pauses = progress.as_ref().map(|one| list_pauses(call, &one.controls)).unwrap_or_default();
     let snapshot = running.map(|running| running.status.snapshot());
     let read_at = running.and_then(|running| running.progress.borrow().at);
     let is_stale = read_at.is_some_and(|at| SystemClock.now().since(at) > STALE_AFTER);
@@ -141,7 +141,7 @@ async fn read(call: &Call) -> ViewResult {
     let failing = sinks.iter().filter(|sink| sink.is_failing).count() as u64;
     let summary = match (ready, problems, pauses.len() as u64) {
         (false, ..) if call.member.is_some() => "This member is not ready.".to_owned(),
-        (false, ..) => "This relay is not ready.".to_owned(),
+        (false, ..) => describe_unready(call, &findings),
         _ if is_stale => "The database cannot be read; the figures are out of date.".to_owned(),
         (_, 0, 0) if failing > 0 => {
             format!("Most attempts fail at {}.", format_count(failing, "sink"))
@@ -184,6 +184,16 @@ async fn read(call: &Call) -> ViewResult {
 /// the member's sleep and reaches other relays, but it does not name the sink.
 fn has_unnamed_failing_sink(call: &Call) -> bool {
     call.member.as_ref().is_some_and(|member| member.view.has_failing_sink)
+}
+
+/// Names the cause, if this relay's first problem is one of a sink.
+fn describe_unready(call: &Call, findings: &[Finding]) -> String {
+    match findings.iter().find(|one| one.level == "problem" && !one.is_only_elsewhere(call)) {
+        Some(Finding { sink: Some(sink), id, .. }) => {
+            format!("Sink {sink} fails ({id}). This relay is not ready.")
+        }
+        _ => "This relay is not ready.".to_owned(),
+    }
 }
 
 fn describe_health(inactive: Option<MemberState>) -> &'static str {
@@ -387,7 +397,7 @@ impl View for Overview {
                 .card.line {
                     (render_badge(one.level))
                     p { (render_message(&one.found)) }
-                    (one.render_link())
+                    (one.render_link(call))
                 }
             }
             (render_pauses(call, &self.pauses))

@@ -62,7 +62,8 @@ views! {
 async fn read(call: &Call) -> ViewResult {
     let name: ConsumerName = call.params.require("sink")?;
     let progress = read_progress(call, call.params.is_on("cached")).await.ok();
-    let mut pauses = progress.as_ref().map(|one| list_pauses(&one.controls)).unwrap_or_default();
+    let mut pauses =
+        progress.as_ref().map(|one| list_pauses(call, &one.controls)).unwrap_or_default();
     pauses.retain(|pause| pause.sink == name.as_str());
     let mut all = list_sinks(call, progress.as_ref(), &pauses).into_iter().zip(&call.config.sinks);
     let Some((sink, config)) = all.find(|(sink, _)| sink.name == name.as_str()) else {
@@ -106,12 +107,15 @@ impl Failure {
 }
 
 impl OpenSink {
-    fn render_figures(&self) -> Markup {
+    fn render_figures(&self, call: &Call) -> Markup {
         let sink = &self.sink;
         let letters = build_link("/dead-letters", &[("sink", &sink.name)]);
         let rate = sink.points.last().map(|point| point.rate);
         let elsewhere = sink.describe_elsewhere();
-        let no_retry = render_text(elsewhere.as_deref().unwrap_or("none is planned"));
+        let other = self.findings.iter().find(|one| one.is_only_elsewhere(call));
+        let other = other.map(|one| format!("on relay {}", one.relays.join(", ")));
+        let no_retry = elsewhere.as_deref().or(other.as_deref()).unwrap_or("none is planned");
+        let no_retry = render_text(no_retry);
         let retry = self.next_retry_at.as_deref().map_or(no_retry, render_time);
         // A relay at which most attempts fail shares its counts with the other relays.
         let failures = if sink.recent_attempts == 0 { elsewhere } else { None };
@@ -161,11 +165,12 @@ impl View for OpenSink {
                         (render_message(&one.found))
                         small { "Remedy: " (render_message(&one.remedy)) }
                     }
+                    @if one.event_id.is_some() { (one.render_link(call)) }
                 }
             }
             (render_pauses(call, &self.pauses))
-            (self.render_figures())
-            h2 id="failures" { "Recent failures" }
+            (self.render_figures(call))
+            h2 id="failures" { "Recent failures on this relay" }
             (render_attempts(call, &failures, empty))
             (render_charts(call, PAGE.path, std::slice::from_ref(sink)))
         };

@@ -8,7 +8,8 @@ use super::delivery::{Delivery, find_deliveries};
 use super::resend::{KEY_IS_BLOCKED, RESEND};
 use crate::call::Call;
 use crate::html::{
-    format_count, render_action, render_brief, render_code, render_sink, render_time,
+    format_count, render_action, render_brief, render_code, render_message, render_sink,
+    render_time,
 };
 use crate::search::{EventHead, Match};
 
@@ -58,10 +59,20 @@ impl Delivery {
                      have been dropped, or left out by the sink's start or an earlier filter." }
             } @else if self.is_paused {
                 p { "The sink is paused. It gets no events until you resume it." }
+            } @else if let Some(stuck) = &self.stuck {
+                p {
+                    "The event keeps failing with " (render_code(stuck.code))
+                    @if let Some(status) = &stuck.status {
+                        ", and the last answer was " (render_code(status))
+                    }
+                    ". Relay " (render_code(&stuck.relay)) " holds it, and has the answers."
+                }
+                p.note { "Remedy: " (render_message(&stuck.remedy)) }
             } @else if self.state == "pending" && !self.failures.is_empty() {
                 p { "The event waits for its next attempt." }
             } @else if self.state == "pending" {
-                p { "The sink has not processed this event yet." }
+                p { "The sink has not confirmed this event yet." }
+                p.note { "Only the relay that holds its partition lists its attempts." }
             } @else {
                 p { "The sink's checkpoint does not show whether this event is still pending." }
             }

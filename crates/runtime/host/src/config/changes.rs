@@ -1,10 +1,13 @@
 //! Compares two configurations: what a reload can apply, and the fingerprint by which relays are
 //! compared.
 //!
-//! Invariant: neither a fingerprint nor a description of a change depends on a secret's text.
+//! Invariant: neither a fingerprint nor a description of a change depends on a password, a key or
+//! a URL's query. A URL's path enters only a short hash, from which no token can be recovered.
 
 use postrider_adapter::{STORED_KEYS, SourceAdapter};
+use postrider_core::ConsumerName;
 use postrider_settings::{Section, Value};
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::clients::add_files;
@@ -26,7 +29,47 @@ pub(super) fn list_changed_keys(old: &Section, new: &Section) -> Vec<&'static st
     changed.map(|((key, _), _)| key.name).collect()
 }
 
+/// What a relay records of a sink, for comparing it with another relay's or with a file's. The
+/// fields are a stored format.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SinkMark {
+    pub(crate) name: ConsumerName,
+    pub(crate) kind: String,
+    /// A hash of where the events go. `None` if an `env:` or `file:` value was not looked up.
+    pub(crate) destination: Option<String>,
+    /// A hash of the filter.
+    pub(crate) filter: String,
+    /// A hash of the settings, without the name, the start, secrets and paths.
+    pub(crate) settings: String,
+}
+
 impl SinkConfig {
+    fn mark(&self) -> SinkMark {
+        let AdapterSection { kind, section, .. } = &self.chosen;
+        let settings = section.clone().without("name").without("from");
+        SinkMark {
+            name: self.options.name.clone(),
+            kind: (*kind).to_owned(),
+            destination: section.unresolved.is_empty().then(|| self.hash_destination()),
+            filter: hash_sections(self.rules.filter.to_string(), &mut std::iter::empty()),
+            settings: hash_sections(String::new(), &mut [(*kind, &settings)].into_iter()),
+        }
+    }
+
+    fn hash_destination(&self) -> String {
+        let AdapterSection { kind, adapter, section, .. } = &self.chosen;
+        let mut parts = adapter.list_hosts(section);
+        parts.sort();
+        parts.extend(adapter.list_destinations(section).iter().map(|it| find_place(it).to_owned()));
+        parts.extend(section.list_values().filter_map(|(key, value)| match (key.name, value) {
+            ("exchange", Value::Text(text)) => Some(text),
+            // The folder depends on where the configuration file lies.
+            ("path", Value::Path(path)) => Some(path.file_name()?.to_string_lossy().into_owned()),
+            _ => None,
+        }));
+        hash_sections(format!("{kind} {parts:?}"), &mut std::iter::empty())
+    }
+
     /// Returns whether both sinks have the same kind and the same values, secrets included.
     pub fn is_same(&self, other: &Self) -> bool {
         let list = |sink: &Self| -> Vec<_> {
@@ -36,7 +79,19 @@ impl SinkConfig {
     }
 }
 
+/// Returns the path of a URL, whose host is known already, and any other name as it is.
+fn find_place(destination: &str) -> &str {
+    let Some((_, rest)) = destination.split_once("://") else { return destination };
+    let path = rest.split(['?', '#']).next().unwrap_or_default();
+    path.split_once('/').map_or("", |(_, path)| path)
+}
+
 impl Config {
+    /// Returns the marks of the sinks, in the order of the file.
+    pub(crate) fn mark_sinks(&self) -> Vec<SinkMark> {
+        self.sinks.iter().map(SinkConfig::mark).collect()
+    }
+
     /// Returns the names of the `[source]` settings that have another value in `new`, which must be
     /// of the same kind.
     pub(crate) fn list_source_changes(
@@ -99,14 +154,15 @@ impl Config {
     }
 
     /// Returns eight hexadecimal digits that are equal for relays that deliver in the same way. It
-    /// covers the source, the sinks and `[relay]`, without secrets and paths.
+    /// covers the source, the sinks with their destinations, and `[relay]`, without secrets.
     pub fn compute_fingerprint(&self) -> String {
         let mut sinks: Vec<_> = self.sinks.iter().collect();
         sinks.sort_by_key(|sink| &sink.options.name);
+        let destinations = sinks.iter().map(|sink| sink.hash_destination()).collect();
         let sinks = sinks.iter().map(|sink| (sink.chosen.kind, &sink.chosen.section));
         let fixed = [(self.source.kind, &self.source.section), ("relay", &self.fixed[0])];
         let nested = self.source.nested.iter().map(|entry| (entry.name.as_str(), entry));
-        hash_sections(String::new(), &mut fixed.into_iter().chain(sinks).chain(nested))
+        hash_sections(destinations, &mut fixed.into_iter().chain(sinks).chain(nested))
     }
 
     /// Returns a hash of the `[[source.table]]` rules and of the source's `exclude` setting.

@@ -28,6 +28,7 @@ use super::sections::{
 use super::serve::ServeSettings;
 use super::typed::{normalize_level, parse_start};
 use crate::error::Usage;
+use crate::reason::quote_word;
 
 /// A whole configuration.
 #[derive(Clone)]
@@ -544,9 +545,12 @@ fn read_sink(
     if let Some(other) = known.find(|other| other.options.name.as_str() == name) {
         let other = &other.chosen.section;
         let text = format!(
-            "{name:?} is also the name of {} (line {}); give each sink a unique name",
+            "{name:?} is also the name of {} (line {}); give the new sink a unique name, and \
+             keep the other's, because its checkpoints belong to it; to change that name too, \
+             first run postrider consumers rename {} NEW_NAME",
             other.name,
-            other.place.map_or(1, |place| place.line)
+            other.place.map_or(1, |place| place.line),
+            quote_word(name)
         );
         reader.problems.push(section.refuse("name", &text));
     }

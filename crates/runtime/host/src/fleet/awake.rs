@@ -105,7 +105,8 @@ impl AwakeRelay {
         show_progress(&mut row.snapshot, &progress, &snapshot.sinks);
         row.counted_at = progress.at.or(row.counted_at);
         let faults = status.list_faults();
-        let lasting = faults.iter().find(|fault| fault.lasted >= REPORT_AFTER);
+        let lasting =
+            faults.iter().find(|it| it.lasted >= REPORT_AFTER && it.code != codes::EVENT_STUCK);
         if let Some(Fault { code, cause, text, .. }) = lasting {
             row.failure = Some(cause.unwrap_or(code).notice(text.clone()));
         }

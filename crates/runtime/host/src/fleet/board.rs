@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use postrider_core::{Clock, ConsumerName, Notice, RelayId, Timestamp};
+use postrider_core::{Clock, ConsumerName, Notice, RelayId, Timestamp, codes};
 use postrider_relay::{DeliveryLog, Slots, SystemClock};
 use tokio::time::Instant;
 
@@ -237,6 +237,8 @@ pub(super) struct Board {
     pub(super) problems: BTreeMap<Concern, Notice>,
     /// Why the process is not ready.
     pub(super) unready: Option<&'static str>,
+    /// Whether a route has ever opened its source in this process.
+    pub(super) has_reached_database: bool,
     /// This relay's id in the control database, and its slots. `None` without that database.
     pub(super) relay: Option<RelayId>,
     pub(super) slots: Option<Slots>,
@@ -249,6 +251,24 @@ pub(super) struct Board {
 }
 
 impl Board {
+    /// Says why the process is not ready. A process that reaches no route's database has a wrong
+    /// address or login, and must not replace one that works.
+    pub(super) fn explain_unready(&mut self) -> Option<Notice> {
+        if let Some(text) = self.unready {
+            return Some(codes::RELAY_READY.notice(text));
+        }
+        let mut routes = self.rows.values().filter_map(|row| row.route.as_ref());
+        self.has_reached_database = self.has_reached_database
+            || self.is_fleet
+            || routes.any(|route| route.started.borrow().is_ok());
+        if self.has_reached_database {
+            return None;
+        }
+        let text = "the relay has reached none of its routes' databases";
+        let cause = self.rows.values().find_map(|row| row.snapshot.problem.clone());
+        Some(cause.map_or(codes::RELAY_READY.notice(text), |it| it.prefixed(&format!("{text}: "))))
+    }
+
     pub(super) fn set_problem(&mut self, concern: Concern, problem: Option<Notice>) {
         // Problems of the control database are already logged by the code that retries them.
         let is_logged = !matches!(concern, Concern::OpeningControl | Concern::Placement);

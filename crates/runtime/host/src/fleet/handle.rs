@@ -13,7 +13,8 @@ use super::picture::{MemberView, Picture};
 use super::spec::Spec;
 use crate::config::Config;
 use crate::error::to_notice;
-use crate::handle::{Reason, RouteHandle};
+use crate::handle::RouteHandle;
+use crate::reason::Reason;
 use crate::running::RunningRelay;
 use crate::start::{RouteOptions, build_relay, open};
 
@@ -49,15 +50,15 @@ impl FleetHandle {
     }
 
     /// Returns whether the fleet runs and has read its list of members. A failing member does not
-    /// change that.
+    /// change that. With routes, the process must also have reached one of their databases once.
     pub fn is_ready(&self) -> bool {
-        self.context.board().unready.is_none()
+        self.context.board().explain_unready().is_none()
     }
 
     /// Returns the problems that concern no single member.
     pub fn list_reasons(&self) -> Vec<Reason> {
-        let board = self.context.board();
-        let unready = board.unready.map(|text| codes::RELAY_READY.notice(text));
+        let mut board = self.context.board();
+        let unready = board.explain_unready();
         let is_unready = unready.is_some();
         let notices = board.problems.values().cloned().chain(unready);
         notices.map(|notice| Reason { is_unready, ..notice.into() }).collect()

@@ -125,7 +125,7 @@ impl Row {
     /// Returns a failure of a `[[route]]` on another relay. Every relay runs every such route.
     fn find_peer_fault(&self) -> Option<Notice> {
         let faults = self.route.as_ref()?.started.borrow().as_ref().ok()?.list_peer_reasons();
-        faults.into_iter().next().map(|fault| fault.code.notice(fault.text))
+        faults.into_iter().find(|it| !it.is_of_event()).map(|it| it.code.notice(it.text))
     }
 
     /// Keeps this relay's figures as old ones, until the member's next relay reports its own.

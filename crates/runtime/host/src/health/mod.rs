@@ -14,8 +14,9 @@ pub(crate) mod reach;
 pub(crate) mod reports;
 mod sink;
 mod stored;
+mod witness;
 
-use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use postrider_core::{Level, Notice, codes};
@@ -23,20 +24,25 @@ use postrider_relay::STALL_AFTER;
 use tokio::time::{Instant, sleep};
 
 use crate::config::Config;
-use crate::handle::{Reason, RouteHandle};
+use crate::handle::RouteHandle;
 use crate::progress::{Progress, is_any_parked};
+use crate::reason::{Reason, merge_reasons};
 use crate::running::RunningRelay;
+use crate::setups::Setups;
 
 pub use discards::describe_discards;
 pub use reports::{list_running, read_reasons};
 pub use sink::{RecentAttempts, SinkCondition};
-pub use stored::read_warnings;
+pub use stored::{describe_fresh_conflict, read_warnings};
 
 /// How often the gauge is updated, from memory.
 const EXPORT_EVERY: Duration = Duration::from_secs(2);
 /// The pause after examining the source is at least this many times its duration, so that a slow
 /// database is asked less often.
 const PAUSE_FOR_EACH: u32 = 20;
+/// How often a relay looks in its memory for a sign that the group has changed.
+const LOOK_AT_SETUPS_EVERY: Duration = Duration::from_secs(5);
+const READ_OTHER_GROUPS_EVERY: Duration = Duration::from_secs(120);
 
 /// Replaces the advice that every PostgreSQL with default settings gets by one short line. The
 /// doctor and JSON answers keep the whole text.
@@ -61,22 +67,21 @@ impl Health {
     pub fn judge(
         running: &RunningRelay,
         config: &Config,
-        mut reasons: Vec<Reason>,
+        reasons: Vec<Reason>,
         progress: Option<&Progress>,
         attention: Option<&[Notice]>,
     ) -> Self {
-        // An unreachable database makes leases, reads and checkpoints fail, all with one cause.
-        let mut seen = BTreeSet::new();
-        reasons.retain(|one| seen.insert((one.sink.clone(), one.code.id)));
+        let reasons = merge_reasons(reasons);
         let failing = Vec::from_iter(reasons.iter().filter_map(|one| one.sink.clone()));
         let mut warnings = Vec::from_iter(running.progress.borrow().error.clone());
         warnings.extend_from_slice(attention.unwrap_or(&running.attention.borrow()));
-        warnings.extend(progress.iter().flat_map(|one| one.list_warnings(config, &failing)));
+        let setups = running.setups.borrow().clone();
+        warnings.extend(progress.iter().flat_map(|it| it.find_warnings(config, &failing, &setups)));
         // Leases and checkpoints in memory may predate this relay's start.
         let is_working = !running.status.snapshot().partitions.is_empty();
         let is_left_out = |id| {
             id == codes::CONTROLS_PAUSED.id
-                || seen.contains(&(None, id))
+                || reasons.iter().any(|one| one.sink.is_none() && one.code.id == id)
                 || (is_working && [codes::RELAYS_RUNNING.id, codes::CONSUMER_NEW.id].contains(&id))
         };
         warnings.retain(|notice| !notice.code_id().is_some_and(is_left_out));
@@ -128,6 +133,36 @@ pub(crate) async fn watch_source(running: RunningRelay, idle_poll: Duration) {
         let lasting = found.iter().filter(|one| before.iter().any(|old| old.code == one.code));
         running.attention.send_replace(lasting.cloned().collect());
         before = found;
+    }
+}
+
+/// Keeps reading what the live relays run, whenever a relay starts, stops or reloads. Errors are
+/// ignored, because the relay reports a failing database.
+pub(crate) async fn watch_setups(route: RouteHandle, running: RunningRelay) {
+    let mut seen = None;
+    loop {
+        sleep(LOOK_AT_SETUPS_EVERY).await;
+        let config = route.config.borrow().clone();
+        let rows = Arc::clone(&running.progress.borrow().rows);
+        let has_strays = rows.iter().any(|row| !config.has_consumer(&row.consumer));
+        let members = running.status.list_members();
+        let has_others = running.setups.borrow().has_other_groups();
+        if members.len() < 2 && !has_strays && !has_others {
+            running.setups.send_replace(Arc::default());
+            seen = None;
+            continue;
+        }
+        let now = (running.status.history_number(), members, has_strays);
+        // Nothing tells this relay when a relay of another group has stopped.
+        let is_due = |(before, at): &(_, Instant)| {
+            *before != now || (has_others && at.elapsed() >= READ_OTHER_GROUPS_EVERY)
+        };
+        if seen.as_ref().is_none_or(is_due)
+            && let Ok(setups) = Setups::read(&running.opened, &config.group, has_strays).await
+        {
+            running.setups.send_replace(Arc::new(setups));
+            seen = Some((now, Instant::now()));
+        }
     }
 }
 

@@ -4,12 +4,12 @@
 //! there, and this relay has then failed again. So an outage for all moves no lease, neither when
 //! it begins nor when it ends. Leases alone keep the order, whatever is decided here.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use postrider_core::{ConsumerName, Control, Notice, Sink, codes};
-use postrider_relay::{Fault, RelaySinks, RelayStatus, SinkSnapshot};
+use postrider_relay::{AttemptCounts, Fault, RelaySinks, RelayStatus, SinkSnapshot};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::Instrument;
@@ -20,6 +20,8 @@ use super::reports::Report;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// A sink is suspect once it has had events for this long, and has confirmed none.
 const SUSPECT_AFTER: Duration = Duration::from_secs(3);
+/// For how long a sink counts as failing after it has refused several events, which are parked.
+const REFUSAL_TTL: Duration = Duration::from_secs(30);
 /// How long a relay stays aside for a sink that passes its check. Only sending events again can
 /// show that such a sink works, and each failed try delays those events.
 const REST: Duration = Duration::from_secs(300);
@@ -29,7 +31,7 @@ const REST: Duration = Duration::from_secs(300);
 pub(super) enum Reach {
     /// The last check has failed.
     Down,
-    /// Events wait, and none is confirmed.
+    /// Events wait or are refused, and none is confirmed.
     Failing,
     /// The sink worked when it was last tried.
     Assumed,
@@ -119,8 +121,6 @@ struct Probe {
     seen: (u64, u64, Option<Instant>),
     confirmed_at: Option<Instant>,
     failed_at: Option<Instant>,
-    /// The failed attempts that came before the last confirmation.
-    old_failures: u64,
     /// Since when this relay or a peer does not reach the sink.
     suspected_at: Option<Instant>,
     rests_until: Option<Instant>,
@@ -128,7 +128,12 @@ struct Probe {
 
 impl Probe {
     /// Takes the sink's latest counts. Returns `None` until the sink was tried.
-    fn observe(&mut self, sink: &SinkSnapshot, now: Instant) -> Option<Reach> {
+    fn observe(
+        &mut self,
+        sink: &SinkSnapshot,
+        counts: AttemptCounts,
+        now: Instant,
+    ) -> Option<Reach> {
         let (published, failures, before) = self.seen;
         self.seen = (sink.published, sink.failures, Some(now));
         if sink.failures > failures {
@@ -136,17 +141,19 @@ impl Probe {
         }
         if sink.published > published {
             self.confirmed_at = before;
-            self.old_failures = failures;
             self.error = None;
             self.is_unproven = false;
         }
         let is_waiting = sink.outstanding > 0 && sink.since_progress >= SUSPECT_AFTER;
+        let is_refused =
+            counts.is_sink_suspect && self.failed_at.is_some_and(|at| now < at + REFUSAL_TTL);
         let is_silent = self.confirmed_at.is_none_or(|at| now >= at + 2 * SUSPECT_AFTER);
         let is_fresh = |time| self.suspected_at.is_some() && time >= self.suspected_at;
         Some(match self.error {
             Some(_) => Reach::Down,
             None if self.is_unproven => return None,
-            None if (is_waiting && is_silent) || self.rests_until > Some(now) => Reach::Failing,
+            None if (is_waiting || is_refused) && is_silent => Reach::Failing,
+            None if self.rests_until > Some(now) => Reach::Failing,
             None if is_fresh(self.confirmed_at) => Reach::Delivering,
             None if is_fresh(self.checked_at) => Reach::Checked,
             None => Reach::Assumed,
@@ -169,11 +176,12 @@ impl Probe {
     }
 
     fn describe(&self, sink: &ConsumerName, status: &RelayStatus) -> Notice {
-        let aside =
-            format!("this relay stands aside, because sink {sink} works only for another: ");
+        let aside = format!("this relay stands aside, because sink {sink} works only for another");
         match (&self.error, status.list_failures(sink).first()) {
             (Some((error, _)), _) => error.clone(),
-            (_, Some(last)) if !self.is_unproven => last.error.to_notice().prefixed(&aside),
+            (_, Some(last)) if !self.is_unproven => {
+                Notice { code: last.error.code(), text: format!("{}; {aside}", last.error.chain()) }
+            }
             _ => codes::RELAY_READY.notice(format!("sink {sink} has not passed its check yet")),
         }
     }
@@ -197,6 +205,7 @@ impl SinkProbes {
         let new = |sink: SinkSnapshot| (sink.name, Probe { is_unproven: true, ..Probe::default() });
         let probes = status.snapshot().sinks.into_iter().map(new).collect();
         status.aside().send_replace(true);
+        status.begin_comparing();
         let (checks, own, outdone_at, has_given_way) = Default::default();
         let mut all = Self { status, sinks, probes, checks, own, outdone_at, has_given_way };
         all.update(&[]);
@@ -238,7 +247,7 @@ impl SinkProbes {
             if !is_aside || !old.zip(probe.sink.as_ref()).is_some_and(|(a, b)| Arc::ptr_eq(&a, b)) {
                 probe.rests_until = None;
             }
-            let reach = probe.observe(snapshot, now);
+            let reach = probe.observe(snapshot, self.status.count_attempts(name), now);
             let others = peers.iter().filter_map(|peer| peer.reaches.get(name).copied());
             let is_suspected = others.chain(reach).any(Reach::is_bad);
             probe.suspected_at = is_suspected.then(|| probe.suspected_at.unwrap_or(now));
@@ -284,11 +293,14 @@ impl SinkProbes {
         for sink in lost {
             let Some(probe) = probes.get_mut(sink) else { continue };
             let failed_at = if probe.error.is_some() { probe.checked_at } else { probe.failed_at };
-            // If only one event keeps failing, that event is the likely cause, not this relay.
-            let latest =
-                status.list_failures(sink).into_iter().zip(probe.old_failures..probe.seen.1);
-            let events = HashSet::<_>::from_iter(latest.map(|(failure, _)| failure.event_id));
-            if failed_at >= self.outdone_at && (probe.error.is_some() || events.len() > 1) {
+            let counts = status.count_attempts(sink);
+            if probe.error.is_none() && !counts.is_sink_suspect {
+                // The few events that fail are the likely cause, and the peer shows that there is
+                // no outage. So their attempts count, although this relay has no other events.
+                if counts.is_proven {
+                    status.record_confirmed_elsewhere(sink);
+                }
+            } else if failed_at >= self.outdone_at {
                 tracing::warn!(
                     event = "relay_stepped_aside",
                     %sink, "another relay reaches this sink; handing all partitions over"

@@ -10,21 +10,23 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use postrider_adapter::{Kinds, OpenSource};
+use postrider_adapter::OpenSource;
 use postrider_core::{ConsumerName, GroupName, RelayId, Result, codes};
 use serde_json::json;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::reach::{Reach, Reaches, SinkProbes, is_unchecked};
 use super::sink::{RecentAttempts, SinkCondition};
+use super::witness::Witness;
 use crate::bulletin::{Bulletin, Posting, Postings, ROUND, describe_failure};
 use crate::config::Config;
-use crate::handle::Reason;
+use crate::reason::{Reason, merge_reasons};
 use crate::running::RunningRelay;
 
-/// The subject of the postings. The head is the relay's id. Each detail is a JSON array, whose
-/// length tells which field of a [`Report`] it belongs to.
+/// The subject of the postings. The head is the relay's id. A detail is a [`Witness`], or a JSON
+/// array, whose length tells which field of a [`Report`] it belongs to.
 const SUBJECT: &str = "health-1";
 /// The time after which a round is given up, so that a database that hangs leaves no old fault.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,15 +41,17 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    fn parse(posting: &Posting, kinds: Kinds) -> Self {
+    fn parse(posting: &Posting, config: &Config) -> Self {
         let mut report = Self::default();
+        let witnesses = posting.details.iter().filter_map(|text| serde_json::from_str(text).ok());
+        let witnesses: Vec<Witness> = witnesses.collect();
         for text in &posting.details {
             if let Ok((sink, all, failed, is_blocked)) = serde_json::from_str(text) {
                 report.attempts.push((sink, RecentAttempts { all, failed, is_blocked }));
             } else if let Ok((sink, level)) = serde_json::from_str::<(_, usize)>(text) {
                 report.reaches.extend(Reach::ALL.get(level).map(|reach| (sink, *reach)));
             } else {
-                report.faults.extend(parse_fault(&posting.head, text, kinds));
+                report.faults.extend(parse_fault(&posting.head, text, &witnesses, config));
             }
         }
         report
@@ -71,11 +75,13 @@ pub async fn list_running(opened: &OpenSource, group: &GroupName) -> Result<BTre
     Ok(postings.filter_map(|posting| RelayId::new(posting.head).ok()).chain(live).collect())
 }
 
-/// Returns the lasting faults that a group's relays have posted.
+/// Returns the lasting faults that a group's relays have posted, one for each cause.
 pub async fn read_reasons(opened: &OpenSource, config: &Config, group: &GroupName) -> Vec<Reason> {
     let postings = read_postings(opened, group).await;
-    let faults = postings.values().flat_map(|posting| Report::parse(posting, config.kinds).faults);
-    faults.map(|(reason, _)| reason).filter(Reason::is_lasting).collect()
+    let faults = postings.values().flat_map(|posting| Report::parse(posting, config).faults);
+    let mut reasons = merge_reasons(faults.map(|(reason, _)| reason).collect());
+    reasons.retain(Reason::is_lasting);
+    reasons
 }
 
 /// Checks the sinks, and exchanges reports with the other relays, until `stop`. A relay that has
@@ -83,12 +89,12 @@ pub async fn read_reasons(opened: &OpenSource, config: &Config, group: &GroupNam
 pub(crate) async fn share(
     relay: RunningRelay,
     mut probes: SinkProbes,
-    config: Arc<Config>,
+    current: watch::Receiver<Arc<Config>>,
     idle_poll: Duration,
     stop: CancellationToken,
 ) {
     let leases = Arc::clone(&relay.opened.store.leases);
-    let mut bulletin = Bulletin::new(leases, &config.group, SUBJECT, relay.id.as_str());
+    let mut bulletin = Bulletin::new(leases, &current.borrow().group, SUBJECT, relay.id.as_str());
     let rounds = async {
         let mut pause = ROUND;
         loop {
@@ -96,13 +102,14 @@ pub(crate) async fn share(
                 () = sleep(pause) => {}
                 Some(()) = probes.finish_check() => {}
             }
-            let details = format_details(&relay, &probes.update(&relay.peers.borrow()));
+            let config = current.borrow().clone();
+            let details = format_details(&relay, &config, &probes.update(&relay.peers.borrow()));
             pause = if details.is_empty() { ROUND.max(idle_poll) } else { ROUND };
             let Some(bulletin) = &mut bulletin else { continue };
             // An error is ignored, because the relay itself reports a database that fails.
             let round = timeout(ROUND_TIMEOUT, exchange(&relay, details, bulletin)).await;
             let postings = round.ok().and_then(Result::ok).unwrap_or_default();
-            let peers = postings.values().map(|posting| Report::parse(posting, config.kinds));
+            let peers = postings.values().map(|posting| Report::parse(posting, &config));
             relay.peers.send_replace(peers.collect());
             probes.give_way(&relay.peers.borrow());
             probes.update(&relay.peers.borrow());
@@ -133,7 +140,7 @@ fn has_all_partitions(relay: &RunningRelay) -> bool {
     !held.is_empty() && rows.iter().all(|row| row.ended || held.contains(&row.partition))
 }
 
-fn format_details(relay: &RunningRelay, reaches: &Reaches) -> Vec<String> {
+fn format_details(relay: &RunningRelay, config: &Config, reaches: &Reaches) -> Vec<String> {
     let sinks = relay.status.snapshot().sinks;
     let mut faults = relay.status.list_faults();
     let mut details = Vec::new();
@@ -143,6 +150,8 @@ fn format_details(relay: &RunningRelay, reaches: &Reaches) -> Vec<String> {
     }
     // A start and a drain make a relay unready too, but are no failures.
     faults.retain(|fault| (fault.sink.is_some() || fault.cause.is_some()) && !is_unchecked(fault));
+    let witnesses = faults.iter().filter_map(|fault| Witness::new(fault, &relay.status, config));
+    details.extend(witnesses.map(|witness| json!(witness)));
     details.extend(faults.into_iter().chain(relay.status.find_pruning_fault()).map(|fault| {
         let condition = SinkCondition::of(&fault, &sinks).as_str();
         let sink = if fault.is_of_sink { fault.sink } else { None };
@@ -154,13 +163,25 @@ fn format_details(relay: &RunningRelay, reaches: &Reaches) -> Vec<String> {
     details.iter().map(ToString::to_string).collect()
 }
 
-fn parse_fault(relay: &str, text: &str, kinds: Kinds) -> Option<(Reason, SinkCondition)> {
+fn parse_fault(
+    relay: &str,
+    text: &str,
+    witnesses: &[Witness],
+    config: &Config,
+) -> Option<(Reason, SinkCondition)> {
     let (sink, word, effect, cause, is_unready): (Option<ConsumerName>, &str, &str, &str, bool) =
         serde_json::from_str(text).ok()?;
-    let effect = kinds.find_code(effect).unwrap_or(codes::RELAY_READY);
-    let code = kinds.find_code(cause).unwrap_or(effect);
-    let subject = sink.as_ref().map(|sink| format!("sink {sink}: ")).unwrap_or_default();
-    let text = describe_failure(relay, Some(code)).prefixed(&subject).text;
     let condition = SinkCondition::FAULTY.into_iter().find(|one| one.as_str() == word)?;
-    Some((Reason { effect, code, sink, is_unready, text }, condition))
+    let witness = witnesses.iter().find(|one| one.is_of(sink.as_ref(), effect, cause));
+    let effect = config.kinds.find_code(effect).unwrap_or(codes::RELAY_READY);
+    let code = config.kinds.find_code(cause).unwrap_or(effect);
+    let subject = sink.as_ref().map(|sink| format!("sink {sink}: ")).unwrap_or_default();
+    let text = match witness {
+        Some(witness) => witness.describe(relay, code, effect),
+        None => describe_failure(relay, Some(code)).prefixed(&subject).text,
+    };
+    let relays = vec![relay.to_owned()];
+    let reason = Reason { sink, is_unready, relays, ..Reason::new(effect, code, text) };
+    let stuck = witness.map(Witness::list_stuck).unwrap_or_default();
+    Some((reason.with_stuck(stuck, &config.format_selection()), condition))
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use postrider_core::ConsumerName;
+use postrider_core::{ConsumerName, Step};
 use postrider_relay::{Fault, SinkSnapshot, SinkState};
 
 use super::reach::is_unchecked;
@@ -57,7 +57,12 @@ impl SinkCondition {
         let peers = running.peers.borrow();
         let others = peers.iter().flat_map(|peer| &peer.faults);
         let others = others.filter(|(reason, _)| reason.sink.as_ref() == Some(name));
-        let worst = own.map(|fault| Self::of(fault, &sinks)).chain(others.map(|one| one.1)).min();
+        let all = own.map(|fault| Self::of(fault, &sinks)).chain(others.map(|one| one.1));
+        // Without its database, no sink gets events.
+        let is_cut_off = faults.iter().any(|fault| {
+            fault.sink.is_none() && fault.cause.is_some_and(|code| code.step == Step::Connect)
+        });
+        let worst = all.chain(is_cut_off.then_some(Self::Stalled)).min();
         let is_known = sinks.iter().any(|sink| sink.name == *name);
         worst.unwrap_or(if is_known { Self::Flowing } else { Self::Starting })
     }

@@ -8,8 +8,9 @@ use postrider_core::{BatchLimit, ConsumerName, Feed, Notice, Position, codes};
 
 use super::reports::read_reasons;
 use crate::config::Config;
-use crate::handle::Reason;
 use crate::progress::Progress;
+use crate::reason::Reason;
+use crate::setups::Setups;
 
 /// How much of each partition is read to count events for a sink that has not run.
 const COUNT_LIMIT: BatchLimit = BatchLimit { records: 1_000, bytes: 1024 * 1024 };
@@ -24,7 +25,10 @@ pub async fn read_warnings(
     progress: &Progress,
     log: Option<&LogStatus>,
 ) -> Vec<Notice> {
-    let mut warnings = progress.list_warnings(config, &[]);
+    let reasons = read_reasons(opened, config, &progress.group).await;
+    let failing = Vec::from_iter(reasons.iter().filter_map(|reason| reason.sink.clone()));
+    let setups = progress.read_setups(opened, config).await;
+    let mut warnings = progress.find_warnings(config, &failing, &setups);
     if let Some(log) = log.filter(|log| log.reader.is_none()) {
         warnings.extend(explain_idle_slot(opened, log, progress.has_relay()).await);
     }
@@ -34,8 +38,17 @@ pub async fn read_warnings(
     if progress.consumers.is_empty() || warnings.iter().any(is_new) {
         warnings.extend(describe_unread(opened).await);
     }
-    let reasons = read_reasons(opened, config, &progress.group).await;
-    warnings.into_iter().chain(reasons.iter().map(Reason::to_notice)).collect()
+    reasons.iter().map(Reason::to_notice).chain(warnings).collect()
+}
+
+/// Describes relays that disagree, while a roll-out may still explain it.
+pub async fn describe_fresh_conflict(opened: &OpenSource, progress: &Progress) -> Option<Notice> {
+    if progress.relays.len() < 2 {
+        return None;
+    }
+    let setups = Setups::read(opened, &progress.group, false).await.ok()?;
+    let (text, code) = (setups.describe_fresh_conflict(progress.now)?, codes::RELAYS_DISAGREE);
+    Some(code.notice(format!("{text}; {}", code.remedy)))
 }
 
 /// Reports a replication slot that nobody reads, with the cause if a relay is running. Unlike

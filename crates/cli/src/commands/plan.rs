@@ -1,0 +1,121 @@
+//! `config plan`: prints what a file will do to each sink.
+//!
+//! Invariant: the command changes nothing, and connects to no sink.
+
+use std::cell::Cell as Flag;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Result;
+use postrider_host::config::{Config, Deployment, Requirement};
+use postrider_host::error::SourceContext;
+use postrider_host::open;
+use postrider_host::plan::{Change, Count, Holder, Plan, SinkPlan};
+use serde_json::{Value as Json, json};
+
+use super::advice::{add_advice, print_advice};
+use super::fleet::action::{Action, Mode};
+use super::fleet::outcome::Outcome;
+use super::prepare::{block_on, load_members};
+use crate::args::{GlobalArgs, SelectionArgs};
+use crate::exit::PLAN_NEEDS_REVIEW;
+use crate::output::{Cell, Output, TextStyle};
+
+const HEADING: [&str; 5] = ["SINK", "CHANGE", "WILL SEND", "OF THESE AGAIN", "DEAD LETTERS"];
+/// How long the events of one sink are counted. A count that takes longer is a lower bound.
+const COUNT_TIME: Duration = Duration::from_secs(10);
+
+/// Prints the plan.
+///
+/// # Errors
+/// When the file is invalid, or the database fails.
+pub(super) fn run(
+    global: &GlobalArgs,
+    selection: &SelectionArgs,
+    output: Output,
+) -> Result<ExitCode> {
+    let deployment = load_members(global, selection, Requirement::SourceAndSinks)?;
+    deployment.check_sinks()?;
+    let needs_review = Flag::new(false);
+    let read = async |config: &Config| {
+        let opened = open(config).await?;
+        let plan = Plan::read(&opened, config, COUNT_TIME).await.source_context("make the plan")?;
+        needs_review.set(needs_review.get() || !plan.warnings.is_empty());
+        anyhow::Ok(plan)
+    };
+    let mut code = ExitCode::SUCCESS;
+    if let Deployment::Single(config) = &deployment {
+        print(&block_on(read(config))?, output)?;
+    } else {
+        let action = Action::for_list(selection, "sink", &HEADING);
+        code = action.run(&deployment, output, async |config: &Config, _: Mode| {
+            let plan = read(config).await?;
+            let warnings = plan.warnings.iter().map(|notice| notice.text.clone()).collect();
+            let (count, rows) = (plan.sinks.len() as u64, format_rows(&plan));
+            Ok(Outcome { count, rows, warnings, document: to_json(&plan), ..Outcome::default() })
+        })?;
+    }
+    let is_only_finding = code == ExitCode::SUCCESS && needs_review.get();
+    Ok(if is_only_finding { PLAN_NEEDS_REVIEW.into() } else { code })
+}
+
+fn print(plan: &Plan, output: Output) -> Result<()> {
+    if output.json {
+        return Ok(output.print_json(&to_json(plan))?);
+    }
+    output.print_table(&HEADING, &format_rows(plan))?;
+    output.print_line("")?;
+    for Holder { name, pending } in &plan.holders {
+        let name = postrider_adapter::text::escape(name.as_str());
+        output
+            .print_line(format!("retention will wait for consumer {name} (pending: {pending})"))?;
+    }
+    if plan.warnings.is_empty() {
+        output.print_styled(TextStyle::Good, "no sink gets an event again, and none is gone")?;
+    } else {
+        output.print_styled(TextStyle::Warn, "do not deploy this file before you have read on")?;
+    }
+    print_advice(&plan.warnings, &plan.advice, output)
+}
+
+fn format_rows(plan: &Plan) -> Vec<Vec<Cell>> {
+    let format_row = |SinkPlan { name, change, send, again, dead_letters, .. }: &SinkPlan| {
+        let format_count = |events: u64| match send {
+            Some(Count { is_whole: true, .. }) => events.to_string(),
+            Some(_) => format!("at least {events}"),
+            None => "-".to_owned(),
+        };
+        vec![
+            Cell::plain(name.as_str()),
+            Cell::plain(change.to_string()),
+            Cell::plain(format_count(send.map_or(0, |count| count.events))),
+            Cell::plain(format_count(*again)),
+            Cell::number(*dead_letters),
+        ]
+    };
+    plan.sinks.iter().map(format_row).collect()
+}
+
+fn to_json(plan: &Plan) -> Json {
+    let sinks = plan.sinks.iter().map(|sink| {
+        json!({
+            "sink": sink.name,
+            "change": sink.change.as_str(),
+            "changed": if let Change::Changed(what) = sink.change { Some(what) } else { None },
+            "formerName": sink.change.former_name(),
+            "send": sink.send.map(|count| count.events),
+            "sendAgain": sink.again,
+            "leaveOut": sink.skipped,
+            "isCountCut": sink.send.is_some_and(|count| !count.is_whole),
+            "deadLetters": sink.dead_letters,
+        })
+    });
+    let holders =
+        plan.holders.iter().map(|it| json!({ "consumer": it.name, "pending": it.pending }));
+    let answer = json!({
+        "ok": plan.warnings.is_empty(),
+        "sinks": Vec::from_iter(sinks),
+        "retentionWaitsFor": Vec::from_iter(holders),
+    });
+    add_advice(answer, &plan.warnings, &plan.advice)
+}

@@ -1,0 +1,267 @@
+//! `config plan` and `consumers rename`, and relays whose files disagree.
+//!
+//! Invariant: a plan's counts are judged by what the receiver then gets.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use postrider_store_sqlite::rusqlite::Connection;
+use serde_json::Value as Json;
+
+use crate::harness::{Home, Receiver, RunningProcess, eventually, parse_address, send_http};
+
+const SOURCE: &str = "[source]\nkind = 'sqlite'\nurl = 'app.db'\n[admin]\nlisten = '127.0.0.1:0'\n";
+const QUICK: &str = "[relay]\nlease_ttl = '3s'\ndrain_timeout = '1s'\n";
+
+/// A sink's name, which is empty for none, its path at the receiver, and further settings.
+type Sink = (&'static str, &'static str, &'static str);
+
+fn format_file(receiver: &Receiver, relay: &str, sinks: &[Sink]) -> String {
+    let format_sink = |(name, path, more): &Sink| {
+        let name = if name.is_empty() { String::new() } else { format!("name = '{name}'\n") };
+        format!(
+            "[[sink]]\n{name}kind = 'webhook'\nurl = 'http://{}/{path}'\nallow_private = true\n\
+             unsigned = true\n{more}\n",
+            receiver.address
+        )
+    };
+    format!("{SOURCE}{relay}{}", String::from_iter(sinks.iter().map(format_sink)))
+}
+
+/// An edit of the file, with the command before it, the changes and the plan's exit code.
+struct Edit {
+    before: &'static [Sink],
+    command: &'static [&'static str],
+    after: &'static [Sink],
+    changes: &'static str,
+    code: i32,
+}
+
+const UNNAMED: Sink = ("", "a", "");
+const CRM: Sink = ("crm", "b", "");
+const USUAL: Edit = Edit { before: &[UNNAMED], command: &[], after: &[], changes: "", code: 0 };
+
+const EDITS: [Edit; 12] = [
+    Edit { after: &[("webhook", "a", "")], changes: "unchanged", ..USUAL },
+    Edit { after: &[UNNAMED, CRM], changes: "unchanged new", ..USUAL },
+    Edit { after: &[UNNAMED, ("crm", "b", "from = 'now'")], changes: "unchanged new", ..USUAL },
+    Edit {
+        after: &[UNNAMED, ("crm", "b", "include_types = ['Paid']")],
+        changes: "unchanged new",
+        ..USUAL
+    },
+    Edit { after: &[CRM, ("billing", "a", "")], changes: "new renamed", code: 8, ..USUAL },
+    Edit { after: &[("billing", "a", "from = 'now'")], changes: "renamed", code: 8, ..USUAL },
+    Edit {
+        command: &["consumers", "rename", "webhook", "billing"],
+        after: &[("billing", "a", ""), CRM],
+        changes: "unchanged new",
+        ..USUAL
+    },
+    Edit { after: &[("", "moved", "")], changes: "changed", ..USUAL },
+    Edit { after: &[("", "a", "exclude_types = ['Paid']")], changes: "changed", ..USUAL },
+    Edit { after: &[("", "a", "timeout = '3s'\nfrom = 'now'")], changes: "changed", ..USUAL },
+    Edit { before: &[UNNAMED, CRM], after: &[CRM], changes: "unchanged gone", code: 8, ..USUAL },
+    Edit {
+        command: &["consumers", "remove", "webhook", "--yes"],
+        after: &[("billing", "new", "")],
+        changes: "new",
+        ..USUAL
+    },
+];
+
+#[track_caller]
+fn stop(relay: RunningProcess) {
+    relay.send_signal(rustix::process::Signal::TERM);
+    assert_eq!(relay.wait_for_exit(), Some(0));
+}
+
+/// Starts a relay, and waits until it has recorded its start.
+fn start(home: &Home, file: &str) -> RunningProcess {
+    let count = || home.postrider(&["history", "--source", "app.db"]).out.matches("start").count();
+    let before = count();
+    let relay = home.start(&["run", "--config", file]);
+    eventually("the relay records its start", || (count() > before).then_some(()));
+    relay
+}
+
+fn wait_for_accepted(receiver: &Receiver, count: usize) {
+    eventually("the events arrive", || (receiver.accepted().len() >= count).then_some(()));
+}
+
+fn check_edit(edit: &Edit) {
+    let (home, receiver) = (Home::with_outbox(), Receiver::start());
+    home.write("postrider.toml", format_file(&receiver, "", edit.before));
+    home.append(&[("k1", "Placed"), ("k2", "Placed"), ("k1", "Paid"), ("k3", "Placed")]);
+    let relay = start(&home, "postrider.toml");
+    wait_for_accepted(&receiver, 4 * edit.before.len());
+    stop(relay);
+    home.append(&[("k2", "Paid"), ("k4", "Placed"), ("k3", "Paid")]);
+    if !edit.command.is_empty() {
+        home.postrider(edit.command).expect(0);
+    }
+    home.write("postrider.toml", format_file(&receiver, "", edit.after));
+    let history = home.postrider(&["history"]).out;
+    let plan = home.postrider(&["config", "plan", "--json"]).expect(edit.code).json();
+    assert_eq!(home.postrider(&["history"]).out, history);
+    let sinks = plan["sinks"].as_array().expect("sinks");
+    let changes = Vec::from_iter(sinks.iter().filter_map(|sink| sink["change"].as_str()));
+    assert_eq!(changes.join(" "), edit.changes, "{plan}");
+
+    let earlier = receiver.accepted();
+    home.postrider(&["run", "--once"]).expect(0);
+    let later = receiver.accepted().split_off(earlier.len());
+    for (planned, (_, path, _)) in sinks.iter().zip(edit.after) {
+        let got = Vec::from_iter(later.iter().filter(|one| one.path == format!("/{path}")));
+        let is_known = |id: &str| earlier.iter().any(|old| old.id == id && old.path == got[0].path);
+        let again = got.iter().filter(|one| is_known(&one.id)).count();
+        let counts = [&planned["send"], &planned["sendAgain"]];
+        assert_eq!(counts, [&Json::from(got.len()), &Json::from(again)], "{plan}");
+    }
+    let waits = plan["retentionWaitsFor"].as_array().expect("consumers").len();
+    let status = home.postrider(&["status"]).expect(0).out;
+    assert_eq!(status.matches("[consumer.stray]").count(), waits, "{plan}\n{status}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn for_twelve_edits_the_plans_counts_are_what_the_receivers_get() {
+    EDITS.iter().for_each(check_edit);
+}
+
+#[test]
+fn a_plan_a_reload_and_a_start_name_the_step_that_keeps_a_renamed_sinks_checkpoints() {
+    const STEP: &str = "postrider consumers rename webhook billing";
+    let (home, receiver) = (Home::with_outbox(), Receiver::start());
+    home.write("postrider.toml", format_file(&receiver, "", &[UNNAMED]));
+    home.append(&[("k1", "Placed"), ("k2", "Placed")]);
+    let relay = start(&home, "postrider.toml");
+    eventually("the checkpoints pass the events", || {
+        (home.postrider(&["status", "--json"]).json()["consumers"][0]["published"] == 2)
+            .then_some(())
+    });
+    home.write("postrider.toml", format_file(&receiver, "", &[UNNAMED, ("", "b", "")]));
+    home.postrider(&["config", "check"]).expect(2).expect_stderr(&["consumers rename webhook"]);
+    home.write("postrider.toml", format_file(&receiver, "", &[("billing", "a", "")]));
+    for (command, code) in [(&["config", "plan"][..], 8), (&["reload"], 0)] {
+        let text = home.postrider(command).expect(code).out;
+        assert!(text.contains("would get 2 events again") && text.contains(STEP), "{text}");
+    }
+    wait_for_accepted(&receiver, 4);
+    stop(relay);
+    home.write("postrider.toml", format_file(&receiver, "", &[("invoices", "a", "")]));
+    home.start(&["run"]).wait_for_line("postrider consumers rename billing invoices");
+}
+
+#[test]
+fn a_sink_that_is_renamed_beside_its_relay_keeps_its_place_dead_letters_and_pauses() {
+    let (home, receiver) = (Home::with_outbox(), Receiver::start());
+    let old = format_file(&receiver, QUICK, &[UNNAMED]);
+    home.write("postrider.toml", &old);
+    home.write("old.toml", &old);
+    receiver.refuse_bodies_with(Some("Bad"));
+    home.append(&[("good", "Placed"), ("parked", "Bad")]);
+    let relay = start(&home, "postrider.toml");
+    relay.wait_for_line("becomes a dead letter");
+    home.postrider(&["pause", "--key", "paused", "--reason", "audit"]).expect(0);
+    home.postrider(&["consumers", "rename", "webhook", "billing"]).expect(0);
+    home.append(&[("parked", "Later"), ("paused", "Later"), ("good", "Later")]);
+    // A relay that starts with the old file, as in a roll-out, must not begin anew.
+    let late = start(&home, "old.toml");
+    late.wait_for_line("renamed to billing");
+    stop(late);
+    home.write("postrider.toml", format_file(&receiver, QUICK, &[("billing", "a", "")]));
+    home.postrider(&["config", "plan"]).expect(0);
+    home.postrider(&["reload"]).expect(0);
+    eventually("two keys wait", || {
+        let letters = home.postrider(&["dead-letters", "list", "--sink", "billing"]).expect(0);
+        (letters.out.matches("billing").count() == 3).then_some(())
+    });
+    wait_for_accepted(&receiver, 2);
+    let status = home.postrider(&["status"]).expect(0).out;
+    assert!(status.contains("(audit)") && !status.contains("webhook"), "{status}");
+    assert_eq!(receiver.accepted().len(), 2);
+
+    receiver.refuse_bodies_with(None);
+    home.postrider(&["resume"]).expect(0);
+    home.postrider(&["dead-letters", "requeue", "--all"]).expect(0);
+    wait_for_accepted(&receiver, 5);
+    stop(relay);
+    let ids = BTreeSet::from_iter(receiver.accepted().into_iter().map(|one| one.id));
+    assert_eq!((ids.len(), receiver.accepted().len()), (5, 5));
+    let guard = home.postrider(&["status", "--config", "old.toml"]).expect(0).out;
+    assert!(guard.contains("renamed to billing") && !guard.contains("remove"), "{guard}");
+    home.postrider(&["config", "plan", "--config", "old.toml"]).expect(8);
+}
+
+/// Starts a relay for each file.
+fn start_both(home: &Home, files: [String; 2]) -> [RunningProcess; 2] {
+    let names = ["postrider.toml", "second.toml"];
+    names.iter().zip(files).for_each(|(name, text)| home.write(name, text));
+    let relays = names.map(|name| start(home, name));
+    eventually("both relays have joined", || {
+        let file = Connection::open(home.path("app.db")).expect("opened");
+        let sql = "SELECT count(*) FROM postrider_relay WHERE group_name NOT LIKE 'postrider/%'";
+        file.query_row(sql, [], |row| row.get::<_, i64>(0)).ok().filter(|count| *count == 2)
+    });
+    relays
+}
+
+/// Makes the relays' starts older than any roll-out.
+fn age_history(home: &Home) {
+    let file = Connection::open(home.path("app.db")).expect("opened");
+    file.execute("UPDATE postrider_history SET at_ms = at_ms - 200000", []).expect("aged");
+    // A new entry makes the relays read the history again.
+    home.postrider(&["pause", "--key", "k"]).expect(0);
+    home.postrider(&["resume"]).expect(0);
+}
+
+fn ask_surfaces(home: &Home, relay: &RunningProcess) -> BTreeMap<&'static str, String> {
+    let line = relay.output().lines().find(|it| it.contains("metrics and")).map(parse_address);
+    let get = |path: &str| send_http(line.expect("an address"), &format!("GET {path}"), "").1;
+    BTreeMap::from([
+        ("status", home.postrider(&["status"]).out),
+        ("doctor", home.postrider(&["doctor"]).out),
+        ("readyz", get("/readyz?format=json")),
+        ("console", get("/api/v1/overview")),
+    ])
+}
+
+#[test]
+fn relays_with_different_receivers_are_a_problem_once_a_roll_out_would_be_over() {
+    let (home, receiver) = (Home::with_outbox(), Receiver::start());
+    let files = [UNNAMED, ("", "b", "")].map(|sink| format_file(&receiver, "", &[sink]));
+    let relays = start_both(&home, files);
+    relays[0].wait_for_line("metrics and");
+    relays[1].wait_for_line("changed in its destination");
+    let fresh = home.postrider(&["status", "--check"]).expect(0).out;
+    assert!(fresh.contains("advice: relays") && fresh.contains("[relays.disagree]"), "{fresh}");
+    age_history(&home);
+    let status = home.postrider(&["status", "--check"]).expect(1).out;
+    assert!(status.contains("different destinations") && status.contains("one file"), "{status}");
+    eventually("every surface shows it", || {
+        let surfaces = ask_surfaces(&home, &relays[0]);
+        surfaces.values().all(|text| text.contains("relays.disagree")).then_some(())
+    });
+}
+
+#[test]
+fn neither_another_secret_nor_another_service_in_its_own_group_is_a_problem() {
+    let receiver = Receiver::start();
+    let own = format_file(&receiver, "", &[("", "a?token=1", "")]);
+    for second in [
+        format_file(&receiver, "", &[("", "a?token=2", "headers = { x-key = 'env:HOME' }")]),
+        format_file(&receiver, "[relay]\ngroup = 'crm'\n", &[CRM]),
+    ] {
+        let home = Home::with_outbox();
+        let _relays = start_both(&home, [own.clone(), second]);
+        home.append(&[("k1", "Placed")]);
+        age_history(&home);
+        eventually("no warning is left", || {
+            let status = home.postrider(&["status", "--check"]);
+            assert!(!status.out.contains("relays.disagree"), "{}", status.out);
+            assert!(!status.out.contains("consumer.stray"), "{}", status.out);
+            (status.code == Some(0)).then_some(())
+        });
+        home.postrider(&["config", "plan"]).expect(0);
+    }
+}

@@ -1,0 +1,147 @@
+//! Gives a sink's checkpoints, dead letters and pauses to a new name. Not public API.
+//!
+//! Invariant: the former name is paused before anything moves, and stays paused. So a relay that
+//! still has the old file, of any release, sends nothing again. Every step can be repeated.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Result, bail};
+use postrider_core::{Action, ActiveControl, ConsumerName, Control};
+
+use crate::config::Config;
+use crate::control::Operator;
+use crate::error::{SourceContext, Usage};
+use crate::health::list_running;
+
+/// Begins the reason of the pause on a former name. It is a stored format.
+const GUARD_REASON: &str = "renamed to ";
+const VERB: &str = "rename";
+/// Why a source of table changes renames nothing.
+pub(crate) const SLOT_HAS_NAME: &str =
+    "its replication slot has the sink's name, and PostgreSQL cannot rename a slot";
+
+/// Returns whether a control is the pause that a rename has left on the former name.
+pub(crate) fn is_rename_guard(active: &ActiveControl) -> bool {
+    matches!(active.control, Control::Pause { partition: None, .. })
+        && active.reason.starts_with(GUARD_REASON)
+}
+
+/// Returns whether a control only guards a former name that the configuration no longer has.
+pub fn is_leftover(active: &ActiveControl, config: &Config) -> bool {
+    is_rename_guard(active) && find_sink(&active.control).is_some_and(|it| !config.has_consumer(it))
+}
+
+/// Returns whether `name` is the old or the new name of a renamed sink that the configuration still
+/// has under the old one. The guard's pause then says all there is to say about both.
+pub(crate) fn is_half_renamed(
+    name: &ConsumerName,
+    controls: &[ActiveControl],
+    config: &Config,
+) -> bool {
+    let mut guards = controls.iter().filter(|it| is_rename_guard(it) && !is_leftover(it, config));
+    guards.any(|guard| {
+        find_sink(&guard.control) == Some(name)
+            || guard.reason.strip_prefix(GUARD_REASON) == Some(name.as_str())
+    })
+}
+
+fn find_sink(control: &Control) -> Option<&ConsumerName> {
+    match control {
+        Control::Pause { sink, .. } | Control::PauseKey { sink, .. } => Some(sink),
+        Control::Skip { sink, .. } => Some(sink),
+        _ => None,
+    }
+}
+
+fn replace_sink(mut control: Control, name: &ConsumerName) -> Control {
+    if let Control::Pause { sink, .. }
+    | Control::PauseKey { sink, .. }
+    | Control::Skip { sink, .. } = &mut control
+    {
+        *sink = name.clone();
+    }
+    control
+}
+
+/// A consumer's new name.
+pub struct Rename<'a> {
+    /// The name that has the checkpoints.
+    pub old: &'a ConsumerName,
+    /// The name that gets them.
+    pub new: &'a ConsumerName,
+}
+
+impl Rename<'_> {
+    /// Returns whether the database has the consumer.
+    ///
+    /// # Errors
+    /// When the database fails, or the consumer cannot get the new name.
+    pub async fn check(&self, operator: &Operator<'_>) -> Result<bool> {
+        let Self { old, new } = *self;
+        if operator.opened.tables.is_some() {
+            bail!(Usage(format!("sink {old} must keep its name, because {SLOT_HAS_NAME}")));
+        }
+        let rows = operator.opened.store.checkpoints.progress().await;
+        let rows = rows.source_context("read checkpoints")?;
+        let own = Vec::from_iter(rows.iter().filter(|row| row.consumer == *old));
+        let mut others = rows.iter().filter(|row| row.consumer == *new);
+        if others.any(|other| own.iter().any(|row| row.partition == other.partition)) {
+            let selection = operator.config.format_selection();
+            bail!(Usage(format!(
+                "consumer {new} has checkpoints already; to give up its progress, stop its \
+                 relays, and run postrider consumers remove {:?}{selection}",
+                new.as_str()
+            )));
+        }
+        Ok(!own.is_empty())
+    }
+
+    /// Renames the consumer. While relays run, it first waits until all have stopped the sink.
+    ///
+    /// # Errors
+    /// When the database fails.
+    pub async fn apply(&self, operator: &Operator<'_>) -> Result<()> {
+        let Self { old, new } = *self;
+        let Operator { opened, config, .. } = *operator;
+        self.move_controls(operator).await?;
+        if !list_running(opened, &config.group).await.source_context("list the relays")?.is_empty()
+        {
+            // A relay reads the controls with each renewal of its leases, and one that cannot
+            // renew them stops.
+            let poll = opened.store.history.history_poll_interval();
+            tokio::time::sleep(config.relay.lease_ttl + poll + config.relay.drain_timeout).await;
+        }
+        opened.store.checkpoints.rename_consumer(old, new).await.source_context("rename")
+    }
+
+    /// Copies the old name's controls with their authors, and then leaves only its guard.
+    async fn move_controls(&self, operator: &Operator<'_>) -> Result<()> {
+        let Self { old, new } = *self;
+        let history = &operator.opened.store.history;
+        let detail = format!("consumer {old} to {new}");
+        let controls = operator.list_controls().await?;
+        let is_of = |control: &Control, name| find_sink(control) == Some(name);
+        let guards = Vec::from_iter(controls.iter().filter(|active| is_rename_guard(active)));
+        // The new name may be one that the sink has had before.
+        let is_obsolete = |control: &Control| {
+            is_of(control, new) && guards.iter().any(|guard| guard.control == *control)
+        };
+        let mut copies = BTreeMap::<_, Vec<Control>>::new();
+        for active in controls.iter().filter(|it| is_of(&it.control, old) && !is_rename_guard(it)) {
+            let origin = (active.actor.clone(), active.reason.clone());
+            copies.entry(origin).or_default().push(replace_sink(active.control.clone(), new));
+        }
+        let copied = Vec::from_iter(copies.values().flatten().cloned());
+        for ((actor, reason), controls) in copies {
+            let action = Action { actor, reason, ..operator.describe_action(VERB, detail.clone()) };
+            let is_replaced = |control: &Control| controls.contains(control);
+            let recorded = history.record(action, &is_replaced, &controls).await;
+            recorded.source_context("write the history")?;
+        }
+        let reason = format!("{GUARD_REASON}{new}");
+        let action = Action { reason, ..operator.describe_action(VERB, detail) };
+        let guard = [Control::Pause { sink: old.clone(), partition: None }];
+        let is_old = |it: &Control| is_of(it, old) || (is_obsolete(it) && !copied.contains(it));
+        history.record(action, &is_old, &guard).await.map(drop).source_context("write the history")
+    }
+}
