@@ -247,7 +247,7 @@ impl Lanes {
         self.head(lane).entry.key().expect("what enters a lane has a key")
     }
 
-    /// Returns whether the lane still exists, and begins with the event that first failed at `time`.
+    /// Returns whether the lane exists, and begins with the event that first failed at `time`.
     pub(crate) fn is_failing_since(&self, lane: LaneId, time: Duration) -> bool {
         let tries = self.lanes.get(lane.0).map(|lane| &lane.tries);
         tries.is_some_and(|tries| tries.all > 0 && tries.first_failed_at == time)

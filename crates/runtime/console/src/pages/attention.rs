@@ -186,7 +186,8 @@ impl Finding {
     pub(super) fn render_link(&self, call: &Call) -> Markup {
         if let Some(id) = self.event_id.as_ref().filter(|_| call.config.source.adapter.has_outbox())
         {
-            return html! { a.button href=(build_link("/event", &[("id", id)])) { "Show the event" } };
+            let url = build_link("/event", &[("id", id)]);
+            return html! { a.button href=(url) { "Show the event" } };
         }
         if self.is_only_elsewhere(call) {
             return html! { a.button href="/relays" { "Show relays" } };
