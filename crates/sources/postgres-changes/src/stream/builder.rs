@@ -1,32 +1,36 @@
 //! Finds the `[[source.table]]` rule that applies to a table, and builds the table as its events
 //! show it.
 //!
+//! A table is built in three steps: its rule is applied (`Table::build`), the setting `strict`
+//! removes what nobody has approved (`strict`), and the result is checked (`admission`).
+//!
 //! Invariant: a table whose rule can't protect what it names gives an error instead of rows. A
 //! table is matched against the rules also by its first name, by its name at the last `init` or
 //! `reload`, and by the name of every parent that it has had.
+
+mod admission;
+mod strict;
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use postrider_core::{ConsumerName, Error, Result, lock};
+use postrider_core::{ConsumerName, Result, lock};
 use postrider_postgres_replication::pgoutput::Relation;
 
 use super::tracker::TableStates;
-use crate::catalog::history::{self, RefusedColumns, TableHistory};
+use crate::catalog::history::{self, TableHistory};
 use crate::catalog::{PublishedTable, TableInfo};
-use crate::codes;
 use crate::config::{TableConfig, TableConfigs};
 use crate::edition::Edition;
 use crate::rules::guard::{EntryUse, RuleView};
-use crate::rules::privacy::fold;
 use crate::rules::stored_rules::TableNames;
 use crate::session::output::Output;
 use crate::shared::{Progress, SharedState};
 use crate::table::former_columns::TablePast;
 use crate::table::names::fill_topic;
 use crate::table::topics::{TableTopic, TopicOwners};
-use crate::table::{Table, Visibility, to_relation};
+use crate::table::{Table, to_relation};
 
 /// Applies the `[[source.table]]` rules to tables, and runs every check that must pass before a row
 /// is encoded.
@@ -288,132 +292,4 @@ impl TableBuilder {
         self.admit(states, &table, relation, current, history).await?;
         Ok(Some(Arc::new(table)))
     }
-
-    /// Refuses a table that a rename or an earlier release has given another table's topic.
-    fn check_topic(&self, table: &Table, relation: &Relation) -> Result<()> {
-        let names = [&*relation.namespace, &*relation.name];
-        let template = &table.rule.topic;
-        let own = TableTopic { id: table.id, names, template, topic: &table.schema.topic };
-        let Some(problem) = self.topics.find_collision(own) else { return Ok(()) };
-        Err(Error::permanent(format!(
-            "the sink waits at a change of table {:?}: {problem}. If the table no longer has that \
-             name, end the entry's name with *",
-            table.schema.name
-        ))
-        .with_code(codes::TABLES_ENTRY))
-    }
-
-    /// For the setting `strict`, removes the columns that no person has approved for a change at
-    /// the LSN `at`. Returns `None` if that removes a key column, or every column.
-    ///
-    /// # Errors
-    /// `Permanent` if the table has a column now that a person has yet to approve.
-    async fn keep_approved(
-        &mut self,
-        table: Table,
-        (relation, at): (&Relation, u64),
-        current: Option<&TableInfo>,
-        past: &TablePast,
-    ) -> Result<Option<Table>> {
-        // Read the approvals again, because `init` may have added one since the last catalog poll.
-        let approvals = self.load_history(table.id).await?.approvals;
-        let sent = table.columns.iter().filter(|one| one.visibility != Visibility::Hidden);
-        let wanted = Vec::from_iter(sent.map(|column| column.name.as_str()));
-        let logged = Vec::from_iter(relation.columns.iter().map(|column| column.name.as_str()));
-        let present = current.map(Into::into);
-        let unapproved =
-            present.as_ref().map(|current| approvals.list_unapproved(&wanted, current));
-        if let Some(new) = unapproved.filter(|new| !new.is_subset(&approvals.refused)) {
-            // Record the unapproved columns. If the table is dropped, nothing else will distinguish
-            // them from approved columns of the same names.
-            let record = (table.id, RefusedColumns { columns: &new | &approvals.refused });
-            let store = &self.shared.store;
-            history::store(store.connections(), store.names(), "refused", &[record]).await?;
-        }
-        let selected = approvals.select(&wanted, (&logged, at), present.as_ref())?;
-        let lasting = selected.iter().filter(|(_, exists)| *exists).count();
-        let mut columns = Vec::from_iter(selected.into_iter().map(|(name, _)| name));
-        if columns.len() == wanted.len() {
-            return Ok(Some(table));
-        }
-        tracing::warn!(
-            event = "changes_columns_unapproved",
-            sink = %self.consumer, table = table.schema.name,
-            "earlier changes have columns that were dropped or renamed; strict mode leaves them out"
-        );
-        let has_key = table.schema.key.iter().all(|name| columns.contains(name));
-        if current.is_some() && (!has_key || lasting < approvals.count_columns()) {
-            *self.incomplete.entry(table.id).or_default() |= !has_key;
-        }
-        if !has_key || columns.is_empty() {
-            return Ok(None);
-        }
-        // A key column in `maybe_renamed` is hashed. Listing it in `columns` would show its value.
-        columns.retain(|name| !table.schema.maybe_renamed.contains(name));
-        columns.push(String::new());
-        let rule = table.rule.columns(columns);
-        Table::build((&self.shared, &self.edition), relation, current, &rule, past).await.map(Some)
-    }
-
-    /// Checks that rows may be encoded by `table`, and records its `[[source.table]]` rule as in
-    /// use.
-    ///
-    /// # Errors
-    /// `Permanent` with the remedy if the rows would show more than they should.
-    async fn admit(
-        &self,
-        states: &TableStates,
-        table: &Table,
-        relation: &Relation,
-        current: Option<&TableInfo>,
-        history: &TableHistory,
-    ) -> Result<()> {
-        let root = current.map_or("", |info| &info.root);
-        let mut used = self.describe_use(states, table.id, [&table.schema.name, root], history);
-        used.key.clone_from(&table.schema.key);
-        // Keep only the columns of the replica identity or primary key, which every rule sends. A
-        // key from a unique index or from `key` depends on the `[[source.table]]` rule.
-        used.key.retain(|name| current.is_none_or(|info| info.is_key(name)));
-        let last = lock(&self.shared.sync_state).view.clone();
-        if last.is_none_or(|view| view.check(&used).is_err()) {
-            self.shared.sync_rules().await?.check(&used)?;
-        }
-        let shown = table.columns.iter().filter(|one| one.visibility == Visibility::Shown);
-        let shown: Vec<String> = shown.map(|column| column.name.clone()).collect();
-        let names = used.names.own.iter().chain(&used.names.levels);
-        let names: Vec<&str> = names.map(String::as_str).collect();
-        self.rules.check_overruled(&table.rule, &names, &shown, &used.key)?;
-        check_protected(table, relation, current, &shown)?;
-        self.check_topic(table, relation)?;
-        self.progress.guard.record(used);
-        Ok(())
-    }
-}
-
-/// Refuses a name in `hide` or `hash` that the table is not known to have ever had. The column that
-/// was meant may be among those that are shown, under another name.
-fn check_protected(
-    table: &Table,
-    relation: &Relation,
-    current: Option<&TableInfo>,
-    shown: &[String],
-) -> Result<()> {
-    let rule = &table.rule;
-    // A renamed table keeps its `[[source.table]]` rule, but that rule may now be meant for a new
-    // table of the old name.
-    let is_named = current.is_some_and(|info| info.name() == rule.name || info.root == rule.name);
-    for name in rule.hide.iter().chain(&rule.hash) {
-        let is_known = relation.columns.iter().any(|column| column.name == *name)
-            || table.schema.numbers.iter().any(|(_, known)| known == name);
-        let has_other_case = || shown.iter().any(|column| fold(column) == fold(name));
-        if !is_known && (is_named && rule.columns.is_empty() || has_other_case()) {
-            return Err(Error::permanent(format!(
-                "[[source.table]] {:?} can never apply: table {:?} has no column {name:?}, so its \
-                 rows wait; correct `hide` and `hash`, and run postrider reload",
-                rule.name, table.schema.name
-            ))
-            .with_code(codes::TABLES_PRIVACY));
-        }
-    }
-    Ok(())
 }
