@@ -2,7 +2,6 @@
 //!
 //! Invariant: the first rule that matches any of a table's names applies.
 
-mod alignment;
 pub(crate) mod approval;
 pub(crate) mod entry_checks;
 pub(crate) mod guard;

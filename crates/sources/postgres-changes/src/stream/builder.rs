@@ -16,6 +16,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use postrider_core::{ConsumerName, Result, lock};
+use postrider_postgres_replication::Lsn;
 use postrider_postgres_replication::pgoutput::Relation;
 
 use super::tracker::TableStates;
@@ -31,12 +32,41 @@ use crate::table::former_columns::TablePast;
 use crate::table::names::fill_topic;
 use crate::table::topics::{TableTopic, TopicOwners};
 use crate::table::{Table, to_relation};
+pub(super) use strict::Omission;
+
+/// Where the rows come from for which a table is built.
+#[derive(Clone, Copy)]
+enum Origin {
+    /// They are read now, with the columns that the catalog has.
+    Catalog,
+    /// They are changes in the log, of which the first commits at this LSN.
+    Log { commit: Lsn },
+}
+
+/// What a table is built from.
+#[derive(Clone, Copy)]
+struct Description<'a> {
+    /// The table as the rows have it.
+    relation: &'a Relation,
+    /// The table as the catalog has it now; `None` if it has been dropped.
+    current: Option<&'a TableInfo>,
+    origin: Origin,
+}
+
+/// The result of building a table.
+pub(super) struct BuiltTable {
+    /// `None` if no `[[source.table]]` rule matches, or if `strict` leaves out whole changes.
+    pub(super) table: Option<Arc<Table>>,
+    pub(super) omission: Option<Omission>,
+}
 
 /// Applies the `[[source.table]]` rules to tables, and runs every check that must pass before a row
 /// is encoded.
 pub(super) struct TableBuilder {
     shared: Arc<SharedState>,
     consumer: ConsumerName,
+    /// The name of the consumer's replication slot.
+    slot: String,
     progress: Arc<Progress>,
     /// The system identifier of the cluster, in which the tables' `oid`s are valid.
     system: u64,
@@ -48,24 +78,20 @@ pub(super) struct TableBuilder {
     /// The parents, former names and approved columns of the published tables, as of the last
     /// catalog poll.
     pub(super) histories: HashMap<u32, TableHistory>,
-    /// The tables whose events were sent with values missing. With the setting `strict`, a column
-    /// of the log is left out unless it can be matched to a column that `init` has approved. A new
-    /// snapshot would send those values. The flag is true if whole changes were left out.
-    pub(super) incomplete: HashMap<u32, bool>,
 }
 
 impl TableBuilder {
-    pub(super) fn new(output: &Output, system: u64) -> Self {
+    pub(super) fn new(output: &Output, system: u64, slot: &str) -> Self {
         Self {
             shared: Arc::clone(&output.shared),
             consumer: output.consumer.clone(),
+            slot: slot.to_owned(),
             progress: Arc::clone(&output.progress),
             system,
             rules: output.shared.rules(),
             edition: Edition::default(),
             topics: TopicOwners::default(),
             histories: HashMap::new(),
-            incomplete: HashMap::new(),
         }
     }
 
@@ -242,7 +268,7 @@ impl TableBuilder {
     /// Builds a table as the catalog describes it. Returns `None` if no `[[source.table]]` rule
     /// matches.
     pub(super) async fn build_from_catalog(
-        &mut self,
+        &self,
         states: &TableStates,
         info: &TableInfo,
     ) -> Result<Option<Arc<Table>>> {
@@ -250,46 +276,49 @@ impl TableBuilder {
             Some(history) => history.clone(),
             None => self.load_history(info.id).await?,
         };
-        self.build(states, (&to_relation(info), u64::MAX), Some(info), &history).await
+        let relation = &to_relation(info);
+        let description = Description { relation, current: Some(info), origin: Origin::Catalog };
+        Ok(self.build(states, description, &history).await?.table)
     }
 
-    /// Builds a table as the log describes it at the LSN `at`. Returns `None` if no
-    /// `[[source.table]]` rule matches.
+    /// Builds a table as the log describes it for a change that commits at the LSN `commit`.
     pub(super) async fn build_from_log(
-        &mut self,
+        &self,
         states: &TableStates,
-        (relation, at): (&Relation, u64),
+        (relation, commit): (&Relation, Lsn),
         current: Option<&TableInfo>,
-    ) -> Result<Option<Arc<Table>>> {
+    ) -> Result<BuiltTable> {
         // The table may have been renamed since the last catalog poll, so its former names are read
         // again.
         let history = self.load_history(relation.id).await?;
-        self.build(states, (relation, at), current, &history).await
+        let description = Description { relation, current, origin: Origin::Log { commit } };
+        self.build(states, description, &history).await
     }
 
     async fn build(
-        &mut self,
+        &self,
         states: &TableStates,
-        (relation, at): (&Relation, u64),
-        current: Option<&TableInfo>,
+        description: Description<'_>,
         history: &TableHistory,
-    ) -> Result<Option<Arc<Table>>> {
+    ) -> Result<BuiltTable> {
+        let Description { relation, current, .. } = description;
         let name = format!("{}.{}", relation.namespace, relation.name);
         let root = current.map_or("", |info| &info.root);
         let names = self.describe_use(states, relation.id, [&name, root], history).names;
         let Some(rule) = names.find_unless_excluded(&self.rules, &self.shared.exclude()) else {
-            return Ok(None);
+            return Ok(BuiltTable { table: None, omission: None });
         };
         let past = self.find_past(states, relation.id, &names, history);
-        let mut table =
+        let table =
             Table::build((&self.shared, &self.edition), relation, current, &rule, &past).await?;
-        if self.shared.is_strict() {
-            let approved =
-                Box::pin(self.keep_approved(table, (relation, at), current, &past)).await?;
-            let Some(approved) = approved else { return Ok(None) };
-            table = approved;
+        let (table, omission) = if self.shared.is_strict() {
+            Box::pin(self.keep_approved(table, description, &past)).await?
+        } else {
+            (Some(table), None)
+        };
+        if let Some(table) = &table {
+            self.admit(states, table, relation, current, history).await?;
         }
-        self.admit(states, &table, relation, current, history).await?;
-        Ok(Some(Arc::new(table)))
+        Ok(BuiltTable { table: table.map(Arc::new), omission })
     }
 }

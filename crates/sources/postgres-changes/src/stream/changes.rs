@@ -16,6 +16,7 @@ use postrider_postgres_replication::pgoutput::{Message, OldRow};
 use tokio::time::{Instant, sleep};
 
 use super::Stream;
+use super::builder::BuiltTable;
 use super::filter::{RowFilter, Rows, Sides, describe_undecided, to_rows};
 use super::log::{ChangePart, describe_stray_message};
 use super::rows::{Crossing, encode, refuse_without_key};
@@ -171,7 +172,8 @@ impl Stream<'_> {
         let relation = self.relations.get(id)?;
         let at = self.log.transaction()?.commit;
         let states = &self.tables.states;
-        let table = self.builder.build_from_log(states, (relation, at.0), current.first()).await?;
+        let BuiltTable { table, omission } =
+            self.builder.build_from_log(states, (relation, at), current.first()).await?;
         if table.is_none() && current.first().is_none_or(|info| info.publication.is_none()) {
             tracing::warn!(
                 event = "changes_table_skipped",
@@ -179,14 +181,15 @@ impl Stream<'_> {
                 "skipping changes: the table matches no [[source.table]] and is no longer published"
             );
         }
-        let incomplete = std::mem::take(&mut self.builder.incomplete);
-        // If `strict` has left columns out, the table is built again later. The log may not
-        // describe the table again after those columns are approved.
-        let is_incomplete = incomplete.contains_key(&id);
-        self.tables.read_incomplete(incomplete, &mut self.snapshots, &mut self.pages);
-        let mut columns =
-            table.iter().filter(|table| !table.is_debezium).flat_map(|table| &table.columns);
-        let may_change = is_incomplete || columns.any(|column| column.kind.has_attributes());
+        if let Some(omission) = omission {
+            self.tables.read_incomplete(id, omission, &mut self.snapshots, &mut self.pages);
+        }
+        // The log announces neither an approval nor a change of a composite type. A table that
+        // depends on either is built again once the stream has passed the log's present end.
+        let has_composite = table.as_ref().is_some_and(|table| {
+            !table.is_debezium && table.columns.iter().any(|column| column.kind.has_attributes())
+        });
+        let may_change = omission.is_some() || has_composite;
         self.relations.set_table(id, table.clone(), may_change.then_some(end));
         Ok(table)
     }

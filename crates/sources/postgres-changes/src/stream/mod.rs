@@ -78,7 +78,7 @@ impl<'a> Stream<'a> {
         let shared = Arc::clone(&output.shared);
         let log = LogState::new(system, start.lsn, ack_limit);
         Ok(Self {
-            builder: TableBuilder::new(output, system.system),
+            builder: TableBuilder::new(output, system.system, &start.slot),
             pages: PageBuilder::new(output, start.resume_position.unwrap_or(log.to_position(0, 0))),
             encoder: Encoder::new(&shared.config, &Feed::identity(&shared.store.0))?,
             buffer: Vec::new(),

@@ -88,7 +88,7 @@ pub(super) struct ChunkReader<'a> {
     consumer: &'a ConsumerName,
     states: &'a TableStates,
     log: &'a mut LogState,
-    builder: &'a mut TableBuilder,
+    builder: &'a TableBuilder,
     filters: &'a mut RowFilters,
     snapshots: &'a mut SnapshotScheduler,
 }

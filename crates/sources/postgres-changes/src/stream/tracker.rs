@@ -12,6 +12,7 @@ use postrider_postgres_session::ReadCell;
 use tokio_postgres::types::Type;
 use uuid::Uuid;
 
+use super::builder::Omission;
 use super::log::LogState;
 use super::schedule::SnapshotScheduler;
 use crate::catalog::history::TableHistory;
@@ -240,23 +241,22 @@ impl TableTracker {
         pages.save_table(id, Some(state));
     }
 
-    /// Marks the consumer's copies of these tables as outdated, because `strict` has left values
-    /// out of their events. It also restarts their snapshots if the settings allow.
+    /// Marks the consumer's copy of a table as outdated, because `strict` has left something out of
+    /// its events. It also restarts the table's snapshot if the settings allow.
     pub(super) fn read_incomplete(
         &mut self,
-        tables: HashMap<u32, bool>,
+        id: u32,
+        omission: Omission,
         snapshots: &mut SnapshotScheduler,
         pages: &mut PageBuilder<'_>,
     ) {
-        for (id, has_lost_changes) in tables {
-            let Some(state) = self.states.get_mut(&id) else { continue };
-            state.needs_truncate |= has_lost_changes;
-            state.mark_stale(VALUES_LEFT_OUT);
-            if self.shared.config.snapshot != SnapshotMode::Never {
-                snapshots.restart(id, state, false);
-            }
-            pages.save_table(id, Some(state));
+        let Some(state) = self.states.get_mut(&id) else { return };
+        state.needs_truncate |= omission == Omission::Changes;
+        state.mark_stale(VALUES_LEFT_OUT);
+        if self.shared.config.snapshot != SnapshotMode::Never {
+            snapshots.restart(id, state, false);
         }
+        pages.save_table(id, Some(state));
     }
 
     /// Marks the consumer's copy of a table as outdated after DDL has altered values without

@@ -1,64 +1,145 @@
-//! Applies the setting `strict` to a table that was built.
+//! Applies the setting `strict` to a table that was built: it reads what the rule in
+//! `rules/approval.rs` needs, and carries out the rule's decision.
+//!
+//! Invariant: the table that is returned writes only values which that rule has selected.
 
-use postrider_core::Result;
-use postrider_postgres_replication::pgoutput::Relation;
+use std::collections::BTreeSet;
 
-use super::TableBuilder;
-use crate::catalog::TableInfo;
+use postrider_core::{Error, Result};
+use postrider_postgres_session::{Param, ReadCell};
+use tokio_postgres::types::Type;
+
+use super::{Description, Origin, TableBuilder};
 use crate::catalog::history::{self, RefusedColumns};
+use crate::rules::approval::{self, Approvals, Change, Decision, PresentTable};
+use crate::rules::past::Column;
 use crate::table::former_columns::TablePast;
 use crate::table::{Table, Visibility};
 
+/// Lists the columns of table `$1` whose catalog rows are older than the `catalog_xmin` of slot
+/// `$2`. Every change that the slot can still send was made under these very rows, because a rename
+/// writes a new row. A frozen row can be so old that its age has wrapped around to below zero. The
+/// query locks nothing.
+const SETTLED_COLUMNS: &str = "SELECT a.attnum, a.attname::text
+    FROM pg_attribute AS a JOIN pg_replication_slots AS s ON s.slot_name = $2::name
+    WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped
+        AND s.catalog_xmin IS NOT NULL AND age(a.xmin) NOT BETWEEN 0 AND age(s.catalog_xmin)";
+
+/// What strict mode leaves out of a table's changes, so that the table must be read again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::stream) enum Omission {
+    Values,
+    /// A value of the key is left out, and with it each whole change, which may be a delete.
+    Changes,
+}
+
 impl TableBuilder {
-    /// For the setting `strict`, removes the columns that no person has approved for a change at
-    /// the LSN `at`. Returns `None` if that removes a key column, or every column.
+    /// Returns the table without the columns that may be unapproved, or `None` if no change can be
+    /// sent without them. It also returns what a snapshot must make up for.
     ///
     /// # Errors
     /// `Permanent` if the table has a column now that a person has yet to approve.
     pub(super) async fn keep_approved(
-        &mut self,
+        &self,
         table: Table,
-        (relation, at): (&Relation, u64),
-        current: Option<&TableInfo>,
+        description: Description<'_>,
         past: &TablePast,
-    ) -> Result<Option<Table>> {
+    ) -> Result<(Option<Table>, Option<Omission>)> {
+        let Description { relation, current, origin } = description;
         // Read the approvals again, because `init` may have added one since the last catalog poll.
         let approvals = self.load_history(table.id).await?.approvals;
+        let present = self.read_present(description).await?;
+        let names = Vec::from_iter(relation.columns.iter().map(|column| column.name.as_str()));
         let sent = table.columns.iter().filter(|one| one.visibility != Visibility::Hidden);
         let wanted = Vec::from_iter(sent.map(|column| column.name.as_str()));
-        let logged = Vec::from_iter(relation.columns.iter().map(|column| column.name.as_str()));
-        let present = current.map(Into::into);
-        let unapproved =
-            present.as_ref().map(|current| approvals.list_unapproved(&wanted, current));
-        if let Some(new) = unapproved.filter(|new| !new.is_subset(&approvals.refused)) {
-            // Record the unapproved columns. If the table is dropped, nothing else will distinguish
-            // them from approved columns of the same names.
-            let record = (table.id, RefusedColumns { columns: &new | &approvals.refused });
-            let store = &self.shared.store;
-            history::store(store.connections(), store.names(), "refused", &[record]).await?;
-        }
-        let selected = approvals.select(&wanted, (&logged, at), present.as_ref())?;
-        let lasting = selected.iter().filter(|(_, exists)| *exists).count();
-        let mut columns = Vec::from_iter(selected.into_iter().map(|(name, _)| name));
-        if columns.len() == wanted.len() {
-            return Ok(Some(table));
+        let commit = match origin {
+            Origin::Log { commit } => commit.0,
+            Origin::Catalog => u64::MAX,
+        };
+        let change = Change { names: &names, wanted: &wanted, commit };
+        let (approved, needs_snapshot) =
+            match approval::decide(&approvals, &change, present.as_ref()) {
+                Decision::Send { names, needs_snapshot } => (names, needs_snapshot),
+                Decision::Wait(columns) => {
+                    self.record_refused(table.id, &columns, &approvals).await?;
+                    return Err(describe_wait(description, columns));
+                }
+            };
+        if approved.len() == wanted.len() {
+            return Ok((Some(table), None));
         }
         tracing::warn!(
             event = "changes_columns_unapproved",
             sink = %self.consumer, table = table.schema.name,
             "earlier changes have columns that were dropped or renamed; strict mode leaves them out"
         );
-        let has_key = table.schema.key.iter().all(|name| columns.contains(name));
-        if current.is_some() && (!has_key || lasting < approvals.count_columns()) {
-            *self.incomplete.entry(table.id).or_default() |= !has_key;
-        }
-        if !has_key || columns.is_empty() {
-            return Ok(None);
-        }
-        // A key column in `maybe_renamed` is hashed. Listing it in `columns` would show its value.
-        columns.retain(|name| !table.schema.maybe_renamed.contains(name));
-        columns.push(String::new());
-        let rule = table.rule.columns(columns);
-        Table::build((&self.shared, &self.edition), relation, current, &rule, past).await.map(Some)
+        let (table, omission) = if !table.schema.key.iter().all(|name| approved.contains(name)) {
+            (None, Some(Omission::Changes))
+        } else if approved.is_empty() {
+            (None, Some(Omission::Values))
+        } else {
+            let narrowed = self.narrow(table, approved, description, past).await?;
+            (Some(narrowed), needs_snapshot.then_some(Omission::Values))
+        };
+        // A dropped table can't be read again.
+        Ok((table, omission.filter(|_| current.is_some())))
     }
+
+    /// Returns the table as the catalog has it, or `None` if it has been dropped.
+    async fn read_present(&self, description: Description<'_>) -> Result<Option<PresentTable>> {
+        let Some(info) = description.current else { return Ok(None) };
+        let mut settled = BTreeSet::new();
+        match description.origin {
+            // The rows have the very columns that the catalog describes.
+            Origin::Catalog => {
+                settled.extend(info.columns.iter().map(|one| (one.number, one.name.clone())));
+            }
+            Origin::Log { .. } => {
+                let connections = self.shared.store.connections();
+                let params: [Param<'_>; 2] = [(&info.id, Type::OID), (&self.slot, Type::TEXT)];
+                for row in connections.query("date the columns", SETTLED_COLUMNS, &params).await? {
+                    settled.insert((row.cell(0)?, row.cell(1)?));
+                }
+            }
+        }
+        Ok(Some(PresentTable::new(info, &settled)))
+    }
+
+    /// Stores the columns at which the sink waits. If the table is dropped, nothing else will
+    /// distinguish them from approved columns of the same names.
+    async fn record_refused(
+        &self,
+        id: u32,
+        columns: &BTreeSet<Column>,
+        approvals: &Approvals,
+    ) -> Result<()> {
+        if columns.is_subset(&approvals.refused) {
+            return Ok(());
+        }
+        let record = (id, RefusedColumns { columns: columns | &approvals.refused });
+        let store = &self.shared.store;
+        history::store(store.connections(), store.names(), "refused", &[record]).await
+    }
+
+    /// Builds the table again, under a rule whose `columns` has only the `approved` names.
+    async fn narrow(
+        &self,
+        table: Table,
+        mut approved: Vec<String>,
+        Description { relation, current, .. }: Description<'_>,
+        past: &TablePast,
+    ) -> Result<Table> {
+        // A key column in `maybe_renamed` is hashed. Listing it in `columns` would show its value.
+        approved.retain(|name| !table.schema.maybe_renamed.contains(name));
+        // An empty list would mean all columns, so add the empty name, which no column has.
+        approved.push(String::new());
+        let rule = table.rule.columns(approved);
+        Table::build((&self.shared, &self.edition), relation, current, &rule, past).await
+    }
+}
+
+/// Names the table as it is called now, because that is the name which `init --approve` takes.
+fn describe_wait(description: Description<'_>, columns: BTreeSet<Column>) -> Error {
+    let table = description.current.map(|info| info.name()).unwrap_or_default();
+    approval::refuse(&table, &Vec::from_iter(columns.into_iter().map(|(_, name)| name)))
 }

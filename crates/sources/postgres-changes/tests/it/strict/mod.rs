@@ -87,6 +87,42 @@ async fn a_column_that_replaces_an_unapproved_one_gets_only_its_own_values() {
 }
 
 #[tokio::test]
+async fn an_unlisted_column_that_had_the_name_of_its_successor_is_not_sent() {
+    let fixture = Fixture::new(
+        "CREATE TABLE person (id int PRIMARY KEY, password text);
+        INSERT INTO person VALUES (1, 'PRIVATE')",
+    )
+    .await;
+    let configure_for = |columns: &[&str]| {
+        configure([TableConfig::new("public.person").columns(texts(columns))]).strict(true)
+    };
+    let mut consumer = fixture.start(configure_for(&["id"])).await;
+    consumer.take(1).await;
+    consumer.finish_snapshots().await;
+    consumer.kill();
+    fixture.sql.run("ALTER TABLE person RENAME password TO email; UPDATE person SET id = 1").await;
+    fixture.sql.run("ALTER TABLE person DROP email, ADD email text DEFAULT 'public'").await;
+    consumer.source.set_tables(configure_for(&["id", "email"]).tables).unwrap();
+    consumer.source.prepare().await.unwrap();
+    let events = consumer.take(2).await;
+    assert_eq!(events[0]["after"].to_string(), r#"{"id":1}"#);
+    assert_eq!(events[1]["after"]["email"], "public");
+}
+
+#[tokio::test]
+async fn an_untouched_column_arrives_while_unlisted_ones_come_and_go() {
+    let fixture = Fixture::new("CREATE TABLE note (old text, id int PRIMARY KEY, body text)").await;
+    let entry = TableConfig::new("public.note").columns(texts(&["id", "body"]));
+    let mut consumer =
+        fixture.start(configure([entry]).strict(true).snapshot(SnapshotMode::Never)).await;
+    consumer.finish_snapshots().await;
+    fixture.sql.run("ALTER TABLE note DROP old, ADD new text").await;
+    fixture.sql.run("INSERT INTO note VALUES (1, 'public', 'PRIVATE')").await;
+    let event = consumer.take(1).await.remove(0);
+    assert_eq!(event["after"], serde_json::json!({ "id": 1, "body": "public" }));
+}
+
+#[tokio::test]
 async fn a_refused_column_is_not_sent_when_its_table_is_dropped() {
     let fixture = Fixture::new("CREATE TABLE note (id int PRIMARY KEY, body text)").await;
     let mut consumer = fixture.start(configure([TableConfig::new("public.*")]).strict(true)).await;

@@ -1,0 +1,118 @@
+//! Examples of the rule. A table is written as a word for each column, and `_` for a dropped one.
+
+use super::*;
+
+/// Numbers the words from 1.
+fn number(names: &str) -> Vec<Column> {
+    let all = (1..).zip(names.split(' ').map(str::to_owned));
+    all.filter(|(_, name)| name != "_").collect()
+}
+
+fn count(names: &str) -> i16 {
+    i16::try_from(names.split(' ').count()).expect("a table has few columns")
+}
+
+/// Approves all columns but `secret`.
+fn approve(names: &str) -> Approval {
+    Approval {
+        columns: number(names).into_iter().filter(|(_, name)| name != "secret").collect(),
+        shape: number(names),
+        last_number: count(names),
+    }
+}
+
+/// Returns a table of which all columns are published, and none is settled.
+fn to_present(names: &str) -> PresentTable {
+    let describe = |(number, name)| {
+        (number, PresentColumn { name, is_published: true, is_generated: false, is_settled: false })
+    };
+    let columns = number(names).into_iter().map(describe).collect();
+    PresentTable { columns, last_number: count(names) }
+}
+
+/// Returns what is sent of a change between two approvals, and whether a snapshot follows.
+fn judge(tables: [&str; 3], present: Option<&PresentTable>) -> (String, bool) {
+    let [before, logged, after] = tables;
+    let all = vec![(10, approve(before)), (30, approve(after))];
+    let names = Vec::from_iter(logged.split(' '));
+    let wanted = Vec::from_iter(logged.split(' ').filter(|name| *name != "secret"));
+    let change = Change { names: &names, wanted: &wanted, commit: 20 };
+    match decide(&Approvals { all, ..Approvals::default() }, &change, present) {
+        Decision::Send { names, needs_snapshot } => (names.join(" "), needs_snapshot),
+        Decision::Wait(columns) => panic!("the sink waits for {columns:?}"),
+    }
+}
+
+fn select(before: &str, logged: &str, after: &str, exists: bool) -> String {
+    judge([before, logged, after], exists.then_some(&to_present(after))).0
+}
+
+#[test]
+fn ordinary_migrations_cost_no_approved_value() {
+    assert_eq!(select("id _ a", "id a new", "id _ a new", true), "id a new");
+    assert_eq!(select("id a b", "id a b", "id _ b", true), "id a b");
+    assert_eq!(select("id a b", "id b", "id _ b", true), "id b");
+    assert_eq!(select("id a", "id a", "key a", true), "id a");
+    assert_eq!(select("id a", "id a", "id a new", false), "id a");
+    assert_eq!(select("id a b", "id b", "id a b", false), "id b");
+    assert_eq!(select("id a b", "id a b new", "id _ b new", true), "id a b new");
+    assert_eq!(select("id fax", "id email", "id _ email", true), "id email");
+    assert_eq!(select("id fax", "id fax", "id _ email", true), "id fax");
+    assert_eq!(select("id _", "id email", "id _ email", true), "id email");
+    assert_eq!(select("id a secret", "id a secret", "id _ _", true), "id a");
+    assert_eq!(select("id a b", "id b", "id _ a", true), "id b");
+    assert_eq!(select("old id", "old id", "_ key", true), "old id");
+    assert_eq!(select("id a", "id a a_new", "id _ a", true), "id a");
+    assert_eq!(select("id a", "id a", "id _ a", true), "id a");
+}
+
+#[test]
+fn a_column_that_only_had_an_approved_name_is_left_out() {
+    assert_eq!(select("id", "id extra", "id _ extra", true), "id");
+    assert_eq!(select("id a secret b", "id a b", "id _ _ b", true), "id b");
+    assert_eq!(select("id a", "id a", "id _ _", true), "id");
+    assert_eq!(select("id", "id x y", "id y x", true), "id");
+    assert_eq!(select("id a", "id a secret", "id a", false), "id a");
+    assert_eq!(select("id secret a", "id a other", "id _ a", true), "id");
+    assert_eq!(select("id secret a", "id a secret", "id _ a", true), "id");
+}
+
+#[test]
+fn a_value_that_may_be_a_renamed_private_one_comes_in_a_snapshot() {
+    let present = to_present("id _ email");
+    let outcome = judge(["id secret", "id email", "id _ email"], Some(&present));
+    assert_eq!(outcome, ("id".to_owned(), true));
+}
+
+#[test]
+fn no_snapshot_follows_for_a_column_that_is_certainly_gone() {
+    let outcome = judge(["id a", "id a brief", "id a _"], Some(&to_present("id a _")));
+    assert_eq!(outcome, ("id a".to_owned(), false));
+}
+
+#[test]
+fn a_settled_name_identifies_a_column_whose_place_does_not() {
+    let tables = ["id secret a", "id a secret", "id _ a secret"];
+    let mut present = to_present(tables[2]);
+    assert_eq!(judge(tables, Some(&present)), ("id".to_owned(), true));
+    present.columns.get_mut(&3).unwrap().is_settled = true;
+    assert_eq!(judge(tables, Some(&present)), ("id a".to_owned(), false));
+}
+
+#[test]
+fn a_new_column_list_costs_no_value_of_earlier_or_later_changes() {
+    let table = "id secret a";
+    let mut present = to_present(table);
+    present.columns.get_mut(&2).unwrap().is_published = false;
+    for logged in [table, "id a"] {
+        assert_eq!(judge([table, logged, table], Some(&present)), ("id a".to_owned(), false));
+    }
+}
+
+#[test]
+fn the_sink_waits_for_a_column_that_has_taken_an_approved_name() {
+    let approvals = Approvals { all: vec![(10, approve("id a"))], ..Approvals::default() };
+    let change = Change { names: &["id", "a"], wanted: &["id", "a"], commit: 20 };
+    let decision = decide(&approvals, &change, Some(&to_present("id _ a")));
+    assert_eq!(decision, Decision::Wait(BTreeSet::from([(3, "a".to_owned())])));
+}
