@@ -328,7 +328,7 @@ pub(crate) struct ColumnInfo {
 }
 
 /// A table whose changes the publications send.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Clone, Deserialize)]
 pub(crate) struct PublishedTable {
     pub(crate) id: u32,
     pub(crate) name: String,
@@ -336,8 +336,11 @@ pub(crate) struct PublishedTable {
     /// The names of the schema and of the table.
     pub(crate) names: [String; 2],
     pub(crate) has_deletes: bool,
+    /// The `oid` and `xmin` of the publication, and of its catalog row for the table.
     pub(crate) membership: String,
+    /// A hash of the table's name, columns, key and replica identity.
     pub(crate) definition: String,
+    /// A hash of the table's partitions and their files; empty if it is not partitioned.
     pub(crate) partitions: String,
     /// A text that changes when the table gets a new file, and when one of its partitions is first
     /// known to have rows.

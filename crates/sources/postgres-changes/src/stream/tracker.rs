@@ -1,6 +1,7 @@
-//! Keeps each table's stored state up to date with what the catalog and the log show.
+//! Owns each table's stored state: it notes what the log shows about a table, and removes the state
+//! of a table that is no longer captured. `poll` makes the changes that the catalog causes.
 //!
-//! Invariant: a table whose changes the consumer may have missed gets a snapshot, or a warning.
+//! Invariant: a table's state is dropped only after the stream has passed its last changes.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -15,17 +16,13 @@ use uuid::Uuid;
 use super::builder::Omission;
 use super::log::LogState;
 use super::schedule::SnapshotScheduler;
-use crate::catalog::history::TableHistory;
-use crate::catalog::metadata::Overview;
-use crate::catalog::silent::{SilentChange, SilentKind};
-use crate::catalog::{self, PublishedTable, TableInfo};
-use crate::config::{SnapshotMode, TableConfig, TableConfigs};
+use crate::catalog::{self, TableInfo};
+use crate::config::{SnapshotMode, TableConfigs};
 use crate::rules::approval::VALUES_LEFT_OUT;
 use crate::session::keys;
 use crate::session::output::PageBuilder;
-use crate::session::state::{SchemaEvent, TableState};
+use crate::session::state::TableState;
 use crate::shared::{SharedState, StateUpdate};
-use crate::table::row_key::is_sent;
 
 /// The most tables that are no longer captured and whose names are kept. Without a limit, tables
 /// that are created daily would add up forever.
@@ -37,7 +34,7 @@ const REQUESTS: &str = "SELECT r.id, r.relation, r.filter FROM {schema}.snapshot
 /// The state of each table, by `oid`.
 pub(super) type TableStates = BTreeMap<u32, TableState>;
 
-/// Owns the tables' states, and decides when a table starts and stops being captured.
+/// Owns the tables' states.
 pub(super) struct TableTracker {
     shared: Arc<SharedState>,
     pub(super) states: TableStates,
@@ -98,149 +95,6 @@ impl TableTracker {
         self.states.values_mut().for_each(|state| (state.metadata, state.horizon) = (None, None));
     }
 
-    /// Starts capturing a published table, or records that its publication or definition changed.
-    pub(super) fn follow(
-        &mut self,
-        member: &PublishedTable,
-        has_gap: bool,
-        rules: &TableConfigs,
-        snapshots: &mut SnapshotScheduler,
-        pages: &mut PageBuilder<'_>,
-    ) {
-        let id = member.id;
-        let config = &self.shared.config;
-        let sink = pages.consumer().as_str();
-        let table = member.name.as_str();
-        let state = self.states.entry(id).or_default();
-        let is_new = has_gap || state.membership.as_ref() != Some(&member.membership);
-        let has_other_partitions = state.partitions != member.partitions;
-        if !is_new && !has_other_partitions && state.definition == member.definition {
-            return;
-        }
-        // If deletes are published only from now on, the log lacks the earlier deletes, and a
-        // snapshot alone removes no row from the consumer's copy of the table.
-        state.needs_truncate |= state.lacks_deletes && member.has_deletes;
-        state.lacks_deletes = !member.has_deletes;
-        let needs_snapshot = if is_new {
-            tracing::info!(
-                event = "changes_table_added",
-                sink,
-                table,
-                "capturing the changes of the table"
-            );
-            config.snapshot != SnapshotMode::Never
-        } else {
-            // If the table has stored metadata, comparing that metadata decides instead.
-            config.snapshot_on_schema_change && state.metadata.is_none()
-        };
-        let may_be_stale = is_new || has_other_partitions && state.metadata.is_none();
-        if !needs_snapshot && state.membership.is_some() && may_be_stale {
-            state.mark_stale("its publication or partitions have changed");
-            tracing::warn!(
-                event = "changes_publication_changed",
-                sink,
-                table,
-                "the table's publication or partitions have changed, so rows may have been added \
-                 or removed without an event; run postrider snapshot to send the current rows"
-            );
-        }
-        if state.first_name.is_empty() || rules.find(&[&state.first_name]).is_none() {
-            state.first_name.clone_from(&member.root);
-        }
-        state.membership = Some(member.membership.clone());
-        state.definition.clone_from(&member.definition);
-        state.partitions.clone_from(&member.partitions);
-        state.former_names.clear();
-        if needs_snapshot {
-            snapshots.restart(id, state, is_new);
-        }
-        pages.save_table(id, Some(state));
-    }
-
-    /// Avoids a snapshot if only the publication's owner has changed. After any other change of the
-    /// publication's catalog row, the consumer may have missed changes, because the options may
-    /// have left changes out for a while.
-    pub(super) fn follow_owner(
-        &mut self,
-        member: &PublishedTable,
-        overview: &Overview,
-        pages: &mut PageBuilder<'_>,
-    ) {
-        let mut publications = overview.publications.iter();
-        let found = publications.find(|one| member.membership.starts_with(&one.version));
-        let Some(publication) = found else { return };
-        let state = self.states.entry(member.id).or_default();
-        let before = state.ownership.replace(publication.now);
-        let old = state.membership.as_deref().and_then(split_membership);
-        let excused = old.filter(|(id, _)| publication.version.split(':').next() == Some(*id));
-        let excused = excused.map(|(_, rest)| format!("{}{rest}", publication.version));
-        let is_excused = excused.is_some()
-            && excused != state.membership
-            && publication.has_only_new_owner(before);
-        if is_excused {
-            state.membership = excused;
-        }
-        if is_excused || before != state.ownership {
-            pages.save_table(member.id, Some(state));
-        }
-    }
-
-    /// Avoids a snapshot if `init` has only moved a column list or a filter to or from the server.
-    pub(super) fn carry_membership(
-        &mut self,
-        member: &PublishedTable,
-        history: Option<&TableHistory>,
-        pages: &mut PageBuilder<'_>,
-    ) {
-        let PublishedTable { id, membership, .. } = member;
-        let former = history.and_then(|one| one.find_former_membership(membership));
-        if let Some(former) = former.filter(|former| former != membership)
-            && let Some(state) = self.states.get_mut(id)
-            && state.membership == Some(former)
-        {
-            state.membership = Some(membership.to_owned());
-            pages.save_table(*id, Some(state));
-        }
-    }
-
-    /// Marks the consumer's copy of a table as outdated if a changed `[[source.table]]` rule sends
-    /// or hashes other columns. It also restarts the table's snapshot if the settings allow.
-    pub(super) fn follow_lists(
-        &mut self,
-        id: u32,
-        rule: &TableConfig,
-        snapshots: &mut SnapshotScheduler,
-        pages: &mut PageBuilder<'_>,
-    ) {
-        let Some(state) = self.states.get_mut(&id) else { return };
-        let lists = [&rule.columns, &rule.hide, &rule.hash];
-        if state.lists.as_ref().is_some_and(|old| old.each_ref() == lists) {
-            return;
-        }
-        let mut has_other_columns = false;
-        let mut has_other_hashes = false;
-        if let (Some(_), Some(sent), Some(current)) = (&state.lists, &state.schema, &state.metadata)
-        {
-            for name in current.columns.values().map(|column| &column.name) {
-                let was_sent = sent.columns.iter().any(|(old, ..)| old == name);
-                let is_sent = sent.key.contains(name) || is_sent(rule, name);
-                has_other_columns |= was_sent != is_sent;
-                has_other_hashes |=
-                    is_sent && sent.protected.contains(name) != rule.is_protected(name);
-            }
-        }
-        let config = &self.shared.config;
-        state.lists = Some(lists.map(Vec::clone));
-        if has_other_columns || has_other_hashes {
-            state.mark_stale("its entry sends other columns, or hashes other ones");
-            let is_allowed = has_other_columns && config.snapshot != SnapshotMode::Never;
-            if is_allowed || config.snapshot_on_schema_change {
-                snapshots.restart(id, state, false);
-            }
-        }
-        pages.save_table(id, Some(state));
-    }
-
     /// Marks the consumer's copy of a table as outdated, because `strict` has left something out of
     /// its events. It also restarts the table's snapshot if the settings allow.
     pub(super) fn read_incomplete(
@@ -257,52 +111,6 @@ impl TableTracker {
             snapshots.restart(id, state, false);
         }
         pages.save_table(id, Some(state));
-    }
-
-    /// Marks the consumer's copy of a table as outdated after DDL has altered values without
-    /// writing rows to the log. It also starts a snapshot if the settings ask for one. The caller
-    /// must save the state.
-    pub(super) fn apply_silent_changes(
-        &mut self,
-        member: &PublishedTable,
-        rule: &TableConfig,
-        changes: &[SilentChange],
-        has_other_schema: bool,
-        snapshots: &mut SnapshotScheduler,
-        sink: &ConsumerName,
-    ) {
-        let config = &self.shared.config;
-        let state = self.states.entry(member.id).or_default();
-        let mut needs_snapshot =
-            config.snapshot_on_schema_change && (has_other_schema || !changes.is_empty());
-        if changes.iter().any(|change| change.alters_key) {
-            needs_snapshot |= state.forget_keys();
-            needs_snapshot |= rule.find_deletes && config.snapshot != SnapshotMode::Never;
-            snapshots.discard_chunk(member.id);
-        }
-        for SilentChange { cause, kind, .. } in changes {
-            let remedy = if needs_snapshot {
-                "the relay reads the table again"
-            } else {
-                "run postrider snapshot to send the current rows"
-            };
-            tracing::warn!(
-                event = "changes_values_altered",
-                sink = %sink, table = member.name, cause,
-                "the table's rows have changed without an event; {remedy}"
-            );
-            state.mark_stale(cause);
-            snapshots.discard_first_chunk(member.id);
-            if config.table_events {
-                let is_shown = *kind == SilentKind::Column;
-                let schema_event =
-                    if is_shown { SchemaEvent::UnlessSent } else { SchemaEvent::Always };
-                state.schema_event = state.schema_event.max(Some(schema_event));
-            }
-        }
-        if needs_snapshot {
-            snapshots.restart(member.id, state, false);
-        }
     }
 
     /// Records a partition that has a change in the log. If the partition is created and dropped
@@ -434,11 +242,4 @@ impl TableTracker {
         }
         Ok(())
     }
-}
-
-/// Splits a `TableState::membership` text into the publication's `oid` and the part after the
-/// publication's `xmin`.
-fn split_membership(membership: &str) -> Option<(&str, &str)> {
-    let (publication, rest) = membership.split_once(':')?;
-    Some((publication, rest.split_once(':')?.1))
 }
