@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 
 use postrider_postgres_replication::pgoutput::Relation;
 
+use super::renames::has_column;
 use crate::catalog::TableInfo;
 use crate::config::TableConfig;
 use crate::session::state::TableSchema;
@@ -40,9 +41,32 @@ impl TablePast {
         current: Option<&TableInfo>,
         rule: &TableConfig,
     ) {
-        let is_missing = |name: &String| !relation.columns.iter().any(|one| one.name == *name);
         let sent = self.find_sent();
-        let has_lost_one = match sent {
+        let lacks_protected = self.lacks_protected_column(relation, rule);
+        for name in relation.columns.iter().map(|column| &column.name) {
+            let is_gone = current.is_none_or(|current| current.find_column(name).is_none());
+            let is_decided = rule.is_protected(name)
+                || rule.columns.contains(name)
+                || new.maybe_renamed.contains(name);
+            if !is_gone || is_decided {
+                continue;
+            }
+            let was_protected = self.protected.contains(name)
+                || sent.is_some_and(|sent| sent.protected.contains(name));
+            // A column that was never sent may be the protected column that `relation` lacks.
+            let was_sent =
+                sent.is_some_and(|sent| sent.columns.iter().any(|(old, ..)| old == name));
+            let may_be_renamed = lacks_protected && !was_sent && !new.key.contains(name);
+            if was_protected || may_be_renamed {
+                new.maybe_renamed.push(name.clone());
+            }
+        }
+    }
+
+    /// Returns whether `relation` lacks a name under which the table has had a protected column.
+    fn lacks_protected_column(&self, relation: &Relation, rule: &TableConfig) -> bool {
+        let is_missing = |name: &String| !has_column(relation, name);
+        match self.find_sent() {
             Some(sent) => sent.protected.iter().any(is_missing),
             // A `[[source.table]]` rule with a pattern also names columns of other tables, so
             // only the names count that this table is known to have had.
@@ -50,19 +74,6 @@ impl TablePast {
                 self.schema.iter().flat_map(|own| &own.numbers).any(|(_, name)| is_missing(name))
             }
             None => self.protected.iter().chain(&rule.hide).chain(&rule.hash).any(is_missing),
-        };
-        for name in relation.columns.iter().map(|column| &column.name) {
-            let is_gone = current.is_none_or(|current| current.find_column(name).is_none());
-            let was_protected = self.protected.contains(name)
-                || sent.is_some_and(|sent| sent.protected.contains(name));
-            let is_new = sent.is_none_or(|sent| sent.columns.iter().all(|(old, ..)| old != name));
-            let may_be_renamed = has_lost_one && is_new && !new.key.contains(name);
-            let is_decided = rule.is_protected(name)
-                || rule.columns.contains(name)
-                || new.maybe_renamed.contains(name);
-            if is_gone && !is_decided && (was_protected || may_be_renamed) {
-                new.maybe_renamed.push(name.clone());
-            }
         }
     }
 }

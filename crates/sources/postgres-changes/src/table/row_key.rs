@@ -55,29 +55,51 @@ impl KeyChoice<'_> {
         Ok(previous.or_else(|| self.find_own()).unwrap_or_default())
     }
 
+    /// Returns the key that the table's own definition gives it.
     fn find_own(&self) -> Option<Vec<String>> {
+        // With a full replica identity, the log flags every column, which names no key.
         let identity = self.select(|column| column.key && self.relation.replica_identity != b'f');
-        if self.edition.is_first() {
-            return match self.current {
-                _ if !identity.is_empty() => Some(identity),
-                Some(info) if info.key.is_empty() => None,
-                current => current.and_then(|info| self.fit(&info.key)).or(self.fit(self.previous)),
-            };
+        match (identity.is_empty(), self.edition.is_first()) {
+            (false, true) => Some(identity),
+            (false, false) => self.find_primary_over(&identity).or(Some(identity)),
+            (true, true) => self.find_in_first_edition(),
+            (true, false) => self.find_primary_or_unique(),
         }
-        let primary = self.list_indexes().find(|index| index.is_primary);
-        if !identity.is_empty() {
-            // Debezium prefers the primary key even if a delete lacks it. Here it is taken only if
-            // the old rows have it, or if neither updates nor deletes are sent.
-            let primary =
-                primary.filter(|index| !has_old_rows(self.rule) || index.is_within(&identity));
-            let is_debezium = self.config.envelope != Envelope::Native;
-            let primary = if is_debezium && self.previous != identity { primary } else { None };
-            return primary.and_then(|index| self.fit_sent(index)).or(Some(identity));
+    }
+
+    /// Returns the primary key if it takes precedence over the replica identity's index.
+    ///
+    /// Debezium prefers the primary key even if a delete lacks it. Here it is taken only if the old
+    /// rows have it, or if neither updates nor deletes are sent. A consumer that has had `identity`
+    /// as the key keeps it.
+    fn find_primary_over(&self, identity: &[String]) -> Option<Vec<String>> {
+        if self.config.envelope == Envelope::Native || self.previous == identity {
+            return None;
         }
-        let previous = self.fit(self.previous);
-        match primary {
-            Some(index) if !index.is_deferrable => self.fit(&index.list_names()).or(previous),
-            _ => primary.and_then(|index| self.fit_sent(index)).or_else(|| self.find_unique()),
+        let primary = self.list_indexes().find(|index| index.is_primary)?;
+        let is_usable = !has_old_rows(self.rule) || primary.is_within(identity);
+        if is_usable { self.fit_sent(primary) } else { None }
+    }
+
+    /// Returns the catalog's key. If the change is older than that key, or the table is gone, the
+    /// previous key stays.
+    fn find_in_first_edition(&self) -> Option<Vec<String>> {
+        match self.current {
+            Some(info) if info.key.is_empty() => None,
+            Some(info) => self.fit(&info.key).or_else(|| self.fit(self.previous)),
+            None => self.fit(self.previous),
+        }
+    }
+
+    /// Returns the primary key, or else a unique index. A deferrable primary key is like a unique
+    /// index in that it is taken only if the rule sends its columns.
+    fn find_primary_or_unique(&self) -> Option<Vec<String>> {
+        match self.list_indexes().find(|index| index.is_primary) {
+            Some(index) if index.is_deferrable => {
+                self.fit_sent(index).or_else(|| self.find_unique())
+            }
+            Some(index) => self.fit(&index.list_names()).or_else(|| self.fit(self.previous)),
+            None => self.find_unique(),
         }
     }
 
@@ -120,6 +142,7 @@ impl KeyChoice<'_> {
         (!names.is_empty() && names.iter().all(|name| found.contains(name))).then_some(found)
     }
 
+    /// Like [`Self::fit`] for an index's columns, but only if the rule sends them all.
     fn fit_sent(&self, index: &UniqueIndex) -> Option<Vec<String>> {
         let is_sent =
             |name: &String| is_sent(self.rule, name) && !self.maybe_renamed.contains(name);
@@ -184,8 +207,8 @@ pub(crate) fn is_sent(rule: &TableConfig, name: &String) -> bool {
 
 /// Returns whether two rows can have this key within a transaction, but not after it.
 pub(crate) fn is_deferrable(info: &TableInfo, key: &[String]) -> bool {
-    let within = info.indexes.iter().filter(|index| index.is_within(key));
-    within.map(|index| index.is_deferrable).min() == Some(true)
+    let within = Vec::from_iter(info.indexes.iter().filter(|index| index.is_within(key)));
+    !within.is_empty() && within.iter().all(|index| index.is_deferrable)
 }
 
 /// Returns the key's columns in the order in which the `[[source.table]]` rule or an index names
