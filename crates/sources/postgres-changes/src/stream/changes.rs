@@ -1,167 +1,42 @@
 //! Sends the events of one insert, update, delete or truncate.
 //!
+//! A change passes the table's filter (`filtered`), is written as JSON (`rows`), and becomes one or
+//! more events here. Each event has a position of its own, and is skipped if the consumer has it.
+//!
 //! Invariant: a consumer can apply each event knowing only its own key. A row is therefore read
-//! again if it gets a new key and the log lacks its large (TOAST) values. It is also read again if
-//! it shared a deferrable key with another row, whose delete may have removed it from the
-//! consumer's copy of the table. No value of a row that fails the filter is sent, except the key in
-//! a delete. A row that may meet the filter is sent or read again, or the stream waits.
+//! again if it gets a new key and the log lacks its large (TOAST) values, or if it shared a
+//! deferrable key with another row (`keys`).
+
+mod filtered;
+mod keys;
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use postrider_core::Result;
-use postrider_postgres_replication::Tuple;
-use postrider_postgres_replication::pgoutput::{Message, OldRow};
-use tokio::time::{Instant, sleep};
+use postrider_postgres_replication::pgoutput::Message;
 
 use super::Stream;
 use super::builder::BuiltTable;
-use super::filter::{RowFilter, Rows, Sides, describe_undecided, to_rows};
+use super::filter::{Rows, to_rows};
 use super::log::{ChangePart, describe_stray_message};
 use super::rows::{Crossing, encode, refuse_without_key};
 use crate::envelope::RowChange;
-use crate::filter::Verdict;
-use crate::session::keys;
-use crate::session::state::SnapshotStep;
+use crate::session;
 use crate::table::{Op, Table};
 
 /// The capacity that the buffer keeps after a large row, in bytes.
 const KEPT_BUFFER_BYTES: usize = 1 << 20;
-const RETRY_EVERY: Duration = Duration::from_millis(500);
 
 impl Stream<'_> {
     /// Sends the events of an insert, update or delete, as far as the table's filter allows.
     pub(super) async fn filter_change(&mut self, id: u32, message: &Message) -> Result<()> {
         let rows = to_rows(message).ok_or_else(describe_stray_message)?;
         if self.relations.is_unfiltered(id) {
-            self.change(id, rows.old, rows.new, rows.is_update, Crossing::None).await
+            self.send_change(id, rows, Crossing::None).await
         } else {
-            Box::pin(self.change_filtered(id, rows)).await
+            Box::pin(self.send_filtered(id, rows)).await
         }
-    }
-
-    async fn change_filtered(&mut self, id: u32, rows: Rows<'_>) -> Result<()> {
-        use Verdict::{Meets, Raises, Unknown};
-        let Rows { old, new, is_update } = rows;
-        let Some((table, verdicts)) = self.wait_for_verdicts(id, rows).await? else {
-            return self.change(id, old, new, is_update, Crossing::None).await;
-        };
-        // An old row that is used only for its key. An update without an old row has kept its key,
-        // so the new row serves.
-        let bare = || {
-            let values = old.map(|old| &old.values).or(new)?.clone();
-            Some(OldRow { values, is_full: false })
-        };
-        match verdicts {
-            [Some(Meets), Some(Meets)] => self.change(id, old, new, true, Crossing::None).await?,
-            [Some(Unknown), Some(Meets)] => {
-                self.change(id, old.and(bare()).as_ref(), new, true, Crossing::Unknown).await?;
-            }
-            [_, Some(Meets)] => self.change(id, old, new, false, Crossing::Enters).await?,
-            [Some(Meets), _] if old.is_some() => {
-                self.change(id, old, None, false, Crossing::None).await?;
-            }
-            [Some(Meets | Unknown), _] if table.has_key() => {
-                self.change(id, bare().as_ref(), None, false, Crossing::Unknown).await?;
-            }
-            _ => self.log.transaction_mut()?.count_change()?,
-        }
-        for verdict in [Unknown, Raises] {
-            if verdicts.contains(&Some(verdict)) {
-                self.filters.warn_once(&table, verdict, self.pages.consumer());
-            }
-        }
-        let is_wanted =
-            table.rule.has_operation("insert") || is_update && table.rule.has_operation("update");
-        if verdicts[1] == Some(Unknown) && is_wanted && self.is_part_new(ChangePart::Insert) {
-            self.read_undecided(&table, rows).await?;
-        }
-        Ok(())
-    }
-
-    /// Queues a row to be read from the table, because the log lacks a value that the filter needs.
-    async fn read_undecided(&mut self, table: &Table, rows: Rows<'_>) -> Result<()> {
-        // Record the schema first, because a later change of the key is noticed only by comparing
-        // with it.
-        if !self.relations.is_schema_sent(table.id) && self.is_part_new(ChangePart::Schema) {
-            self.send_schema_in_transaction(table).await?;
-        }
-        // A snapshot that has not begun may have read its first rows already, before this change.
-        self.remove_from_chunk(table, None)?;
-        let state = self.tables.state_mut(table.id);
-        if state.jobs.iter().any(|job| job.filter.is_none() && job.step == SnapshotStep::Begin) {
-            return Ok(());
-        }
-        let key = table.list_key_texts(&rows.fill_new().unwrap_or_default());
-        if table.has_key() && key.len() == table.schema.key.len() {
-            self.reread(table.id, key.into_iter().map(|(_, text)| text).collect());
-        } else {
-            state.queue_snapshot(None);
-            self.snapshots.wake();
-            self.save(table.id);
-        }
-        Ok(())
-    }
-
-    /// Returns the filter's verdicts for the old and new row, or `None` if no filter applies. It
-    /// waits while the filter does not fit the table.
-    async fn wait_for_verdicts(
-        &mut self,
-        id: u32,
-        rows: Rows<'_>,
-    ) -> Result<Option<(Arc<Table>, Sides<Verdict>)>> {
-        if self.log.transaction()?.commit < self.pages.position.lsn {
-            return Ok(None);
-        }
-        loop {
-            let table = match self.relations.find_table(id, self.log.received_lsn())? {
-                Some(table) => table,
-                None => Box::pin(self.build_from_relation(id)).await?,
-            };
-            let Some(table) = table.filter(|table| table.rule.filter.is_some()) else {
-                return Ok(None);
-            };
-            let kept = self.relations.take_filter(id).filter(|kept| kept.is_for(&table));
-            let compiled = match kept {
-                Some(filter) => Ok(filter),
-                None => Box::pin(self.compile_filter(&table)).await?,
-            };
-            let Self { shared, filters, relations, .. } = self;
-            let connections = shared.store.connections();
-            let reason = match compiled {
-                Err(reason) => reason,
-                Ok(mut filter) => {
-                    match filters.decide(&mut filter, &table, rows, relations, connections).await? {
-                        Err(reason) => reason,
-                        Ok(verdicts) => {
-                            relations.keep_filter(id, filter);
-                            return Ok(verdicts.map(|verdicts| (table, verdicts)));
-                        }
-                    }
-                }
-            };
-            Box::pin(self.wait_for_correction(&table, &reason)).await?;
-        }
-    }
-
-    async fn wait_for_correction(&mut self, table: &Table, reason: &str) -> Result<()> {
-        self.pages.flush().await?;
-        self.pages.output.report(describe_undecided(table, reason));
-        sleep(RETRY_EVERY).await;
-        if Instant::now() >= self.poll_at {
-            self.poll_catalog(false).await?;
-        }
-        Ok(())
-    }
-
-    /// Compiles the table's filter. The inner error says why the filter does not fit the table.
-    async fn compile_filter(&mut self, table: &Table) -> Result<Result<Box<RowFilter>, String>> {
-        let current = self.shared.describe(&[table.id]).await?.pop();
-        let state = self.bind_filter(table.id, &table.rule, current.as_ref()).await?;
-        let connections = self.shared.store.connections();
-        let relation = self.relations.get(table.id)?;
-        self.filters.compile(connections, (&table.rule, &state), relation, current.as_ref()).await
     }
 
     /// Builds a `Table` from the log's `Relation` message, and keeps it for the table's next
@@ -228,26 +103,20 @@ impl Stream<'_> {
         Ok(Some(table))
     }
 
-    async fn change(
-        &mut self,
-        id: u32,
-        old: Option<&OldRow>,
-        new: Option<&Tuple>,
-        is_update: bool,
-        crossing: Crossing,
-    ) -> Result<()> {
-        let op = match new {
-            _ if is_update => Op::Update,
+    /// Sends the events of a change that has passed the filter.
+    async fn send_change(&mut self, id: u32, rows: Rows<'_>, crossing: Crossing) -> Result<()> {
+        let op = match rows.new {
+            _ if rows.is_update => Op::Update,
             Some(_) => Op::Insert,
             None => Op::Delete,
         };
         let Some(table) = self.begin_change(id, op).await? else { return Ok(()) };
         let mut buffer = std::mem::take(&mut self.buffer);
-        let encoded = encode(&table, (old, new), (is_update, crossing), &mut buffer)?;
+        let encoded = encode(&table, rows, crossing, &mut buffer)?;
         let cut = |span: &Option<Range<usize>>| span.clone().map(|span| &buffer[span]);
         let old_key = cut(&encoded.old_key);
         let new_key = cut(&encoded.new_key);
-        let mut change = RowChange {
+        let change = RowChange {
             key: old_key.or(new_key),
             before: cut(&encoded.before),
             after: cut(&encoded.after),
@@ -255,30 +124,17 @@ impl Stream<'_> {
             other_key: None,
             is_cut: encoded.is_cut,
         };
-        self.follow_key(&table, old, [old_key, new_key], op);
+        self.follow_key(&table, rows.old, [old_key, new_key], op);
+        // A snapshot's row of this key is older than the change, so it must be sent first.
         self.remove_from_chunk(&table, change.key)?;
-        let mut op = op;
-        let mut part = ChangePart::Change;
         if encoded.is_key_change {
-            let delete = RowChange { after: None, unchanged: b"", other_key: new_key, ..change };
-            self.send_row(&table, Op::Delete, delete, ChangePart::Change)?;
-            self.send_tombstone(&table, delete)?;
-            self.encoder.count_event(&table, self.log.transaction_mut()?.count_event());
-            self.remove_from_chunk(&table, new_key)?;
-            if self.shared.config.order_key_changes {
-                Box::pin(self.pages.wait_at_barrier()).await?;
+            self.send_key_change(&table, change, new_key, encoded.reread).await?;
+        } else {
+            self.queue_reread(id, encoded.reread, ChangePart::Change);
+            self.send_row(&table, op, change, ChangePart::Change)?;
+            if op == Op::Delete {
+                self.send_tombstone(&table, change)?;
             }
-            change = RowChange { key: new_key, before: None, other_key: old_key, ..change };
-            (op, part) = (Op::Insert, ChangePart::Insert);
-        }
-        if let Some(key) = encoded.reread
-            && self.is_part_new(part)
-        {
-            self.reread(id, key);
-        }
-        self.send_row(&table, op, change, part)?;
-        if op == Op::Delete {
-            self.send_tombstone(&table, change)?;
         }
         buffer.clear();
         buffer.shrink_to(KEPT_BUFFER_BYTES);
@@ -286,54 +142,37 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Handles a key that the log lacks or that is deferrable, before the change's events are sent.
-    fn follow_key(
+    /// Sends an update that gives a row another key as a delete and an insert. `update` has the old
+    /// key.
+    async fn send_key_change(
         &mut self,
         table: &Table,
-        old: Option<&OldRow>,
-        [old_key, new_key]: [Option<&[u8]>; 2],
-        op: Op,
-    ) {
-        if op != Op::Insert && old_key.is_none() && table.has_key() {
-            self.relations.check_key_is_logged(table, self.pages.consumer());
-        } else if table.key_traits.is_deferrable && old_key != new_key {
-            self.follow_deferrable_key(table, old_key.zip(old), new_key);
+        update: RowChange<'_>,
+        new_key: Option<&[u8]>,
+        reread: Option<Vec<String>>,
+    ) -> Result<()> {
+        let delete = RowChange { after: None, unchanged: b"", other_key: new_key, ..update };
+        self.send_row(table, Op::Delete, delete, ChangePart::Change)?;
+        self.send_tombstone(table, delete)?;
+        // `begin_change` has counted only the first of the two events.
+        self.encoder.count_event(table, self.log.transaction_mut()?.count_event());
+        self.remove_from_chunk(table, new_key)?;
+        if self.shared.config.order_key_changes {
+            Box::pin(self.pages.wait_at_barrier()).await?;
         }
+        self.queue_reread(table.id, reread, ChangePart::Insert);
+        let insert = RowChange { key: new_key, before: None, other_key: update.key, ..update };
+        self.send_row(table, Op::Insert, insert, ChangePart::Insert)
     }
 
-    /// Records that a row leaves a deferrable key, gets one, or both. `SET id = id + 1` gives a key
-    /// to one row before another row leaves it. The delete for the leaving row then removes the
-    /// wrong row from a consumer's copy, so that key is read again.
-    fn follow_deferrable_key(
-        &mut self,
-        table: &Table,
-        left: Option<(&[u8], &OldRow)>,
-        arrived: Option<&[u8]>,
-    ) {
-        let Ok(open) = self.log.transaction_mut() else { return };
-        let shared = left.filter(|(key, _)| open.can_have_inserted(table, key));
-        if let Some(key) = arrived {
-            open.record_inserted_key(table, key);
-        }
-        if let Some((_, old)) = shared
-            && self.is_part_new(ChangePart::Change)
+    /// Queues the row with this `key`, if any, to be read again. Call it before the event `part` is
+    /// sent, so that the checkpoint which passes that event also stores the key.
+    fn queue_reread(&mut self, id: u32, key: Option<Vec<String>>, part: ChangePart) {
+        if let Some(key) = key
+            && self.is_part_new(part)
         {
-            let texts = table.list_key_texts(&Vec::from_iter(old.values.values()));
-            self.reread(table.id, texts.into_iter().map(|(_, text)| text).collect());
+            self.reread(id, key);
         }
-    }
-
-    /// Queues one row to be read again. If a key column is NULL, `key` lacks its text, and the
-    /// whole table is read instead.
-    fn reread(&mut self, id: u32, key: Vec<String>) {
-        let state = self.tables.state_mut(id);
-        if state.schema.as_ref().is_some_and(|schema| schema.key.len() != key.len()) {
-            state.queue_snapshot(None);
-        } else {
-            state.queue_row(key);
-        }
-        self.snapshots.wake();
-        self.save(id);
     }
 
     /// Returns whether the consumer still lacks this event of the current change.
@@ -380,6 +219,8 @@ impl Stream<'_> {
         Ok(())
     }
 
+    /// Sends a truncate between two barriers. It concerns all keys of the table, so no event of
+    /// any key may overtake it, or be overtaken by it.
     pub(super) async fn truncate(&mut self, id: u32) -> Result<()> {
         let Some(table) = self.begin_change(id, Op::Truncate).await? else { return Ok(()) };
         self.snapshots.discard_chunk(id);
@@ -394,7 +235,7 @@ impl Stream<'_> {
             if table.rule.find_deletes {
                 let consumer = self.pages.consumer();
                 let before = self.pages.position.encode()?;
-                keys::clear(&self.shared.store, consumer, Some(id), Some(&before)).await?;
+                session::keys::clear(&self.shared.store, consumer, Some(id), Some(&before)).await?;
             }
         }
         Ok(())

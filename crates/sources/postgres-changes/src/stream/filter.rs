@@ -50,25 +50,64 @@ impl<'a> Rows<'a> {
         Some(self.new?.values().map(fill).collect())
     }
 
-    /// Returns the values that the predicate needs of each row, or an inner `None` if one is
-    /// missing. `is_in_identity` says whether the log has an old row for each update that changes
-    /// those values.
-    fn select(self, predicate: &Predicate, is_in_identity: bool) -> Sides<Option<Texts>> {
-        let new = self.fill_new().map(|row| predicate.select(&row));
+    /// Returns the values that the predicate needs of each row. `is_in_identity` says whether the
+    /// log has an old row for each update that changes those values.
+    fn select(self, predicate: &Predicate, is_in_identity: bool) -> Sides<Needed> {
+        let select =
+            |row: &[Value<'_>]| predicate.select(row).map_or(Needed::Missing, Needed::Known);
+        let new = self.fill_new().map(|row| select(&row));
         let old = match self.old {
-            None if self.is_update => {
-                Some(if is_in_identity { new.clone().flatten() } else { None })
-            }
-            None => None,
+            None if !self.is_update => None,
+            // The update has no old row, so it has not changed these values.
+            None if is_in_identity => new.clone().or(Some(Needed::Missing)),
+            None => Some(Needed::Missing),
             Some(old) => {
                 let values: Vec<_> = old.values.values().collect();
                 let mut needed = predicate.indexes.iter().filter_map(|index| values.get(*index));
                 let is_complete = needed.all(|value| is_known(old, *value));
-                Some(if is_complete { predicate.select(&values) } else { None })
+                Some(if is_complete { select(&values) } else { Needed::Missing })
             }
         };
         [old, new]
     }
+}
+
+/// The values that a predicate needs of one row.
+#[derive(Clone)]
+enum Needed {
+    Known(Texts),
+    /// The log lacks one of them.
+    Missing,
+}
+
+fn list_texts(sides: &Sides<Needed>) -> impl Iterator<Item = &Texts> {
+    sides.iter().filter_map(|side| match side {
+        Some(Needed::Known(texts)) => Some(texts),
+        Some(Needed::Missing) | None => None,
+    })
+}
+
+/// Returns the distinct rows of the first `changes` that have no verdict yet, and their size in
+/// bytes. It always takes the rows of the first change.
+fn gather_batch(
+    changes: impl Iterator<Item = Sides<Needed>>,
+    verdicts: &HashMap<Texts, Verdict>,
+) -> (Vec<Texts>, usize) {
+    let mut batch = HashSet::new();
+    let mut bytes = 0;
+    for sides in changes {
+        for side in sides {
+            let Some(Needed::Known(texts)) = side else { continue };
+            let size = measure(&texts);
+            if !verdicts.contains_key(&texts) && batch.insert(texts) {
+                bytes += size;
+            }
+        }
+        if bytes >= BATCH_BYTES {
+            break;
+        }
+    }
+    (Vec::from_iter(batch), bytes)
 }
 
 fn measure(texts: &Texts) -> usize {
@@ -210,35 +249,28 @@ impl RowFilters {
         let is_in_identity =
             predicate.indexes.iter().all(|at| relations.partitions.is_in_identity(relation, *at));
         let sides = rows.select(predicate, is_in_identity);
-        if sides.iter().flatten().flatten().any(|texts| !filter.verdicts.contains_key(texts)) {
+        if list_texts(&sides).any(|texts| !filter.verdicts.contains_key(texts)) {
             if filter.bytes >= BATCH_BYTES {
                 filter.verdicts.clear();
                 filter.bytes = 0;
             }
             let later = list_changes(&self.ahead, table.id)
                 .filter_map(|message| Some(to_rows(&message)?.select(predicate, is_in_identity)));
-            let mut batch = HashSet::new();
-            let mut bytes = 0;
-            for sides in std::iter::once(sides.clone()).chain(later) {
-                for texts in sides.into_iter().flatten().flatten() {
-                    let size = measure(&texts);
-                    if !filter.verdicts.contains_key(&texts) && batch.insert(texts) {
-                        bytes += size;
-                    }
-                }
-                if bytes >= BATCH_BYTES {
-                    break;
-                }
-            }
-            let batch = Vec::from_iter(batch);
+            let changes = std::iter::once(sides.clone()).chain(later);
+            let (batch, bytes) = gather_batch(changes, &filter.verdicts);
             match predicate.evaluate(connections, &batch).await? {
                 Ok(verdicts) => filter.verdicts.extend(batch.into_iter().zip(verdicts)),
                 Err(reason) => return Ok(Err(reason)),
             }
             filter.bytes += bytes;
         }
-        let find = |texts: Option<Texts>| filter.verdicts.get(&texts?).copied();
-        Ok(Ok(Some(sides.map(|side| side.map(|texts| find(texts).unwrap_or(Verdict::Unknown))))))
+        let judge = |needed: Needed| match needed {
+            Needed::Known(texts) => {
+                filter.verdicts.get(&texts).copied().unwrap_or(Verdict::Unknown)
+            }
+            Needed::Missing => Verdict::Unknown,
+        };
+        Ok(Ok(Some(sides.map(|side| side.map(judge)))))
     }
 
     /// Compiles the filter for the log's description of a table. The inner error says why the
@@ -283,20 +315,28 @@ async fn find_other_evaluator(
         }
         Err(reason) => return Ok(Err(reason)),
     };
-    let is_logged = |column: &ColumnInfo| {
-        relation.columns.iter().any(|one| one.name == column.name && one.type_id == column.type_id)
-    };
+    // The condition fits the table as it is now, so find the columns that the log lacks.
+    let find_logged =
+        |column: &ColumnInfo| relation.columns.iter().find(|one| one.name == column.name);
     let used = predicate.indexes.iter().filter_map(|index| info.columns.get(*index));
-    let missing: Vec<_> = used.filter(|column| !is_logged(column)).collect();
-    let is_unlisted = |column: &&ColumnInfo| {
-        !relation.columns.iter().any(|one| one.name == column.name)
-            && !rule.has_column(&column.name)
-    };
-    Ok(match missing.iter().find(|one| !one.is_published && one.generated.is_empty()) {
-        _ if missing.is_empty() => Err(reason),
-        None if state.was_on_server && missing.iter().all(is_unlisted) => Ok(Evaluator::Server),
-        None => Ok(Evaluator::Undecidable),
-        Some(_) if filter::has_row_filter(connections, info).await? => Ok(Evaluator::Server),
-        Some(column) => Err(format!("the publication does not send column {:?}", column.name)),
-    })
+    let missing = Vec::from_iter(
+        used.filter(|column| find_logged(column).is_none_or(|one| one.type_id != column.type_id)),
+    );
+    if missing.is_empty() {
+        return Ok(Err(reason));
+    }
+    // The publication's column list leaves a column out, so only the server can apply the filter.
+    if let Some(column) = missing.iter().find(|one| !one.is_published && one.generated.is_empty()) {
+        return Ok(if filter::has_row_filter(connections, info).await? {
+            Ok(Evaluator::Server)
+        } else {
+            Err(format!("the publication does not send column {:?}", column.name))
+        });
+    }
+    // The change may date from when the server applied both the filter and a column list. If not,
+    // it is older than the columns or their types.
+    let was_unlisted =
+        |column: &&ColumnInfo| find_logged(column).is_none() && !rule.has_column(&column.name);
+    let was_filtered = state.was_on_server && missing.iter().all(was_unlisted);
+    Ok(Ok(if was_filtered { Evaluator::Server } else { Evaluator::Undecidable }))
 }

@@ -8,6 +8,7 @@ use postrider_core::{Entry, Error, Malformed, Result};
 use postrider_postgres_replication::pgoutput::OldRow;
 use postrider_postgres_replication::{Tuple, Value};
 
+use super::filter::Rows;
 use super::old_rows::is_known;
 use crate::table::{Table, TableColumn};
 
@@ -64,6 +65,7 @@ fn list_values<'a>(table: &Table, row: &'a Tuple) -> Result<Vec<Value<'a>>> {
     Ok(values)
 }
 
+/// Appends the names of the sent columns whose large values the log lacks, separated by commas.
 fn write_unchanged(table: &Table, new: &[Value<'_>], out: &mut Vec<u8>) {
     let unchanged = table.list_sent(new).filter(|(_, value)| **value == Value::Unchanged);
     for (index, (column, _)) in unchanged.enumerate() {
@@ -72,75 +74,108 @@ fn write_unchanged(table: &Table, new: &[Value<'_>], out: &mut Vec<u8>) {
     }
 }
 
+/// Appends the keys and rows of a change to `out`, and returns where they lie.
 pub(super) fn encode(
     table: &Table,
-    (old, new): (Option<&OldRow>, Option<&Tuple>),
-    (is_update, crossing): (bool, Crossing),
+    rows: Rows<'_>,
+    crossing: Crossing,
     out: &mut Vec<u8>,
 ) -> Result<EncodedChange> {
-    let logged = old;
-    let is_full = old.is_some_and(|old| old.is_full);
-    let mut old = old.map(|old| list_values(table, &old.values)).transpose()?;
-    let mut new = new.map(|new| list_values(table, new)).transpose()?;
+    let mut old = rows.old.map(|old| list_values(table, &old.values)).transpose()?;
+    let mut new = rows.new.map(|new| list_values(table, new)).transpose()?;
     if let (Some(old), Some(new)) = (&old, &mut new) {
-        // Fill in unchanged large values from the old row. A large value is never null, so a null
-        // in the old row means that the log lacks the value.
-        let pairs = new.iter_mut().zip(old);
-        pairs
-            .filter(|(new, old)| **new == Value::Unchanged && **old != Value::Null)
-            .for_each(|(new, old)| *new = *old);
+        fill_unchanged(new, old);
     }
+    // The old values are hidden only now, because the new row has needed them.
     crossing.hide_old_values(table, &mut old);
-    let mut write_key = |row: &Option<Vec<Value<'_>>>, logged| {
-        let row = row.as_ref().filter(|row| has_whole_key(table, row, logged))?;
-        Some(append(out, |out| table.write_key(row, out)))
-    };
-    let mut encoded = EncodedChange {
-        old_key: write_key(&old, logged),
-        new_key: write_key(&new, None),
-        ..EncodedChange::default()
-    };
-    if let (Some(old), Some(new)) = (&encoded.old_key, &encoded.new_key) {
-        encoded.is_key_change = out[old.clone()] != out[new.clone()];
-    }
-    let is_trimmed =
-        table.rule.changed_only && is_full && table.has_key() && !encoded.is_key_change;
-    let pair = if is_trimmed { old.as_ref().zip(new.as_ref()) } else { None };
-    let is_changed = |index: usize| pair.is_none_or(|(old, new)| old[index] != new[index]);
-    let mut write_row = |row: &Vec<Value<'_>>, logged: Option<&OldRow>| {
-        let is_chosen = |index, column: &TableColumn| {
-            (column.is_key || is_changed(index))
-                && logged.is_none_or(|old| is_known(old, row[index]))
-        };
-        // Under a full identity Debezium's consumers trust each null, so omit unknown columns.
-        let is_part =
-            table.has_whole_rows && table.key_traits.is_full && !is_full && logged.is_some();
-        let write = if is_part { Table::write_part } else { Table::write_object };
-        append(out, |out| write(table, row, is_chosen, out))
-    };
-    // Debezium's schema of a row requires its key, so an old row without a key is left out.
-    let is_valid = !table.has_whole_rows || encoded.old_key.is_some() || encoded.new_key.is_none();
-    encoded.before = if is_valid { old.as_ref().map(|row| write_row(row, logged)) } else { None };
-    encoded.after = new.as_ref().map(|row| write_row(row, None));
+    let values = RowValues { old: old.as_deref(), new: new.as_deref(), logged_old: rows.old };
+
+    let mut encoded = EncodedChange::default();
+    encoded.write_keys(table, values, out);
+    encoded.write_rows(table, values, out);
     let mut sent = old.iter().chain(&new).flat_map(|row| table.list_sent(row));
     encoded.is_cut = sent.any(|(_, value)| matches!(value, Value::Oversize { .. }));
     let Some(new) = &new else { return Ok(encoded) };
     encoded.unchanged = append(out, |out| write_unchanged(table, new, out));
-    // Debezium's envelope writes some unchanged values as null, so a consumer would erase them.
-    let is_erased = |(column, value): (&TableColumn, &Value<'_>)| {
-        *value == Value::Unchanged && column.kind.find_debezium_placeholder().is_none()
-    };
-    let is_erasing = table.has_whole_rows && table.list_sent(new).any(is_erased);
-    // Read the row again if the consumer may lack its large values. That includes an update that
-    // moves a row into the filter, which is sent as an insert.
-    if !encoded.unchanged.is_empty()
-        && encoded.new_key.is_some()
-        && (encoded.is_key_change || !is_update || is_erasing || crossing == Crossing::Unknown)
-    {
-        encoded.reread =
-            Some(table.list_key_texts(new).into_iter().map(|(_, text)| text).collect());
+    if !encoded.unchanged.is_empty() && encoded.new_key.is_some() {
+        // The event lacks large values. That is harmless only if the consumer has them under this
+        // key already, and keeps them. An update that moves a row into the filter is an insert.
+        let has_row = rows.is_update && !encoded.is_key_change && crossing != Crossing::Unknown;
+        if !has_row || has_erased_value(table, new) {
+            let texts = table.list_key_texts(new).into_iter().map(|(_, text)| text);
+            encoded.reread = Some(texts.collect());
+        }
     }
     Ok(encoded)
+}
+
+/// The values of a change that may be sent.
+#[derive(Clone, Copy)]
+struct RowValues<'a> {
+    old: Option<&'a [Value<'a>]>,
+    new: Option<&'a [Value<'a>]>,
+    /// The old row as the log has it, which tells a NULL from a value that the log lacks.
+    logged_old: Option<&'a OldRow>,
+}
+
+impl EncodedChange {
+    fn write_keys(&mut self, table: &Table, values: RowValues<'_>, out: &mut Vec<u8>) {
+        if let Some(old) = values.old.filter(|old| has_whole_key(table, old, values.logged_old)) {
+            self.old_key = Some(append(out, |out| table.write_key(old, out)));
+        }
+        if let Some(new) = values.new.filter(|new| has_whole_key(table, new, None)) {
+            self.new_key = Some(append(out, |out| table.write_key(new, out)));
+        }
+        if let (Some(old), Some(new)) = (&self.old_key, &self.new_key) {
+            self.is_key_change = out[old.clone()] != out[new.clone()];
+        }
+    }
+
+    /// Writes `before` and `after`. The keys must be written already.
+    fn write_rows(&mut self, table: &Table, values: RowValues<'_>, out: &mut Vec<u8>) {
+        let is_old_full = values.logged_old.is_some_and(|old| old.is_full);
+        // With `changed_only`, both rows have only the key and the columns that differ.
+        let is_trimmed =
+            table.rule.changed_only && is_old_full && table.has_key() && !self.is_key_change;
+        let is_shown = |index: usize, column: &TableColumn| match (values.old, values.new) {
+            (Some(old), Some(new)) if is_trimmed => column.is_key || old[index] != new[index],
+            _ => true,
+        };
+        // Debezium's schema of a row requires its key, so an update's old row without a key is left
+        // out.
+        let lacks_key = table.has_whole_rows && self.old_key.is_none() && self.new_key.is_some();
+        if let (Some(old), Some(logged), false) = (values.old, values.logged_old, lacks_key) {
+            let is_chosen = |index: usize, column: &TableColumn| {
+                is_shown(index, column) && is_known(logged, old[index])
+            };
+            // Under a full identity Debezium's consumers trust each null, so omit unknown columns.
+            let omits_unknown = table.has_whole_rows && table.key_traits.is_full && !is_old_full;
+            let write = if omits_unknown { Table::write_part } else { Table::write_object };
+            self.before = Some(append(out, |out| write(table, old, is_chosen, out)));
+        }
+        if let Some(new) = values.new {
+            self.after = Some(append(out, |out| table.write_object(new, is_shown, out)));
+        }
+    }
+}
+
+/// Fills in unchanged large values from the old row. A large value is never null, so a null in the
+/// old row means that the log lacks the value.
+fn fill_unchanged<'a>(new: &mut [Value<'a>], old: &[Value<'a>]) {
+    for (new, old) in new.iter_mut().zip(old) {
+        if *new == Value::Unchanged && *old != Value::Null {
+            *new = *old;
+        }
+    }
+}
+
+/// Returns whether the envelope writes an unchanged value as null, so that a consumer would erase
+/// it. Debezium's envelope does that for a type without a placeholder.
+fn has_erased_value(table: &Table, new: &[Value<'_>]) -> bool {
+    table.has_whole_rows
+        && table.list_sent(new).any(|(column, value)| {
+            *value == Value::Unchanged && column.kind.find_debezium_placeholder().is_none()
+        })
 }
 
 /// Returns whether the table has a key and `row` has all its values. For an old row, pass the log's
