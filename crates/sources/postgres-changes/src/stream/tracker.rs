@@ -70,21 +70,24 @@ impl TableTracker {
         for (id, state) in &mut self.states {
             state.filter.iter_mut().for_each(|filter| filter.columns.clear());
             let name = present.iter().find(|info| info.id == *id).map(TableInfo::name);
-            match state.schema.as_mut().filter(|schema| Some(&schema.name) == name.as_ref()) {
-                Some(schema) => schema.numbers.clear(),
-                None => {
-                    let TableState { schema, key_since, .. } = std::mem::take(state);
-                    let name = schema.map(|schema| schema.name);
-                    let successor = successors.iter().find(|one| Some(&one.name) == name.as_ref());
-                    if let Some(successor) = successor {
-                        if let Some(since) = &key_since {
-                            keys::clear(store, consumer, Some(*id), Some(since)).await?;
-                        }
-                        keys::move_to_table(store, consumer, *id, successor.id).await?;
-                    }
-                    keys::clear(store, consumer, Some(*id), None).await?;
-                }
+            // A table that has the same name under its `oid` is taken to be the same table.
+            if let Some(schema) = &mut state.schema
+                && Some(&schema.name) == name.as_ref()
+            {
+                schema.numbers.clear();
+                continue;
             }
+            let TableState { schema, key_since, .. } = std::mem::take(state);
+            let former_name = schema.map(|schema| schema.name);
+            let successor = successors.iter().find(|one| Some(&one.name) == former_name.as_ref());
+            if let Some(successor) = successor {
+                // Keys from before the last change of the key's columns match no row.
+                if let Some(since) = &key_since {
+                    keys::clear(store, consumer, Some(*id), Some(since)).await?;
+                }
+                keys::move_to_table(store, consumer, *id, successor.id).await?;
+            }
+            keys::clear(store, consumer, Some(*id), None).await?;
         }
         Ok(())
     }
@@ -170,8 +173,8 @@ impl TableTracker {
             snapshots.discard_chunk(id);
             pages.save_table(id, Some(state));
         }
-        if log.received_lsn() < *self.removed_at.entry(id).or_insert(end) || log.is_in_transaction()
-        {
+        let removed_at = *self.removed_at.entry(id).or_insert(end);
+        if log.received_lsn() < removed_at || log.is_in_transaction() {
             return Ok(false);
         }
         self.removed_at.remove(&id);
@@ -199,17 +202,24 @@ impl TableTracker {
         rules: &TableConfigs,
         pages: &mut PageBuilder<'_>,
     ) {
-        let mut former = self.states.iter().filter(|(_, state)| !state.former_names.is_empty());
-        let Some(first) = former.next() else { return };
+        if self.states.values().all(|state| state.former_names.is_empty()) {
+            return;
+        }
         let followed = self.states.values().filter(|state| state.membership.is_some());
         let taken: HashSet<_> = followed.filter_map(|state| state.list_names().next()).collect();
         let is_awaited = |name: &String| !taken.contains(name) && rules.find(&[name]).is_some();
-        let (awaited, others): (Vec<_>, Vec<_>) = std::iter::once(first)
-            .chain(former)
-            .partition(|(_, state)| state.former_names.iter().any(is_awaited));
-        let oldest = &awaited[..awaited.len().saturating_sub(MAX_FORMER_TABLES)];
-        let ids: Vec<u32> = others.iter().chain(oldest).map(|(id, _)| **id).collect();
-        for id in ids {
+        let mut awaited = Vec::new();
+        let mut forgotten = Vec::new();
+        for (id, state) in self.states.iter().filter(|(_, state)| !state.former_names.is_empty()) {
+            if state.former_names.iter().any(is_awaited) {
+                awaited.push(*id);
+            } else {
+                forgotten.push(*id);
+            }
+        }
+        // The lowest `oid`s are those of the oldest tables.
+        forgotten.extend(&awaited[..awaited.len().saturating_sub(MAX_FORMER_TABLES)]);
+        for id in forgotten {
             self.states.remove(&id);
             pages.save_table(id, None);
         }
