@@ -50,6 +50,7 @@ impl FilterState {
         for column in present.iter().filter(is_named) {
             match self.columns.iter_mut().find(|bound| bound.name == column.name) {
                 None => self.columns.push(BoundColumn::new(column)),
+                // The name's column was dropped, and another column has the name now.
                 Some(bound) if bound.find(present).is_none() => {
                     *bound = BoundColumn::new(column);
                     is_changed = true;
@@ -57,6 +58,7 @@ impl FilterState {
                 Some(_) => {}
             }
         }
+        // Older changes have a column's former names, so those outlast a new condition.
         for bound in &mut self.columns {
             let name = bound.find(present).map(|column| column.name.clone());
             let same = former.iter().filter(|one| one.number == bound.number);
@@ -88,35 +90,58 @@ impl BoundColumn {
     /// order of the columns' numbers. Returns `None` if the column is missing or its index is
     /// uncertain.
     pub(crate) fn locate(&self, relation: &Relation, present: &[ColumnInfo]) -> Option<usize> {
-        let names: Vec<&String> = relation.columns.iter().map(|column| &column.name).collect();
+        let all: Vec<_> = present.iter().collect();
         let published: Vec<_> = present.iter().filter(|column| column.is_published).collect();
-        for columns in [&present.iter().collect::<Vec<_>>(), &published] {
-            if columns.iter().map(|column| &column.name).eq(names.iter().copied()) {
+        // Usually the rows have the columns that the table has now.
+        for columns in [&all, &published] {
+            let logged = relation.columns.iter().map(|column| &column.name);
+            if logged.eq(columns.iter().map(|column| &column.name)) {
                 return columns.iter().position(|column| column.number == self.number);
             }
         }
-        let below: Vec<_> = published.iter().filter(|one| one.number < self.number).collect();
-        let mut known: Vec<_> =
-            (0..names.len()).filter(|index| self.names.contains(names[*index])).collect();
-        if known.len() > 1 {
+        let below =
+            Vec::from_iter(published.iter().copied().filter(|one| one.number < self.number));
+        if let Some(index) = self.locate_by_name(relation, below.len()) {
+            return Some(index);
+        }
+        let has_same_count = relation.columns.len() == published.len();
+        if has_same_count { self.locate_by_place(relation, present, &below) } else { None }
+    }
+
+    /// Finds the one column of `relation` that has a name under which this column was seen.
+    /// `count_below` columns with lower numbers still exist.
+    fn locate_by_name(&self, relation: &Relation, count_below: usize) -> Option<usize> {
+        let has_name = |index: &usize| self.names.contains(&relation.columns[*index].name);
+        let mut indexes = Vec::from_iter((0..relation.columns.len()).filter(has_name));
+        if indexes.len() > 1 {
             // Several columns have had one of these names. Only dropped columns can have shifted
             // this column's index, which limits the candidates.
             let number = usize::from(self.number.unsigned_abs());
-            known.retain(|index| (below.len()..number).contains(index));
+            indexes.retain(|index| (count_below..number).contains(index));
         }
-        if let [index] = known[..] {
-            return Some(index);
-        }
-        // The column may have had a name that the relay never saw. It is then recognised by
-        // directly following the column with the previous number.
+        if let [index] = indexes[..] { Some(index) } else { None }
+    }
+
+    /// Finds the column under a name that the relay never saw. It must directly follow the column
+    /// with the previous number, have this column's type, and have no other column's name. `below`
+    /// has the published columns with lower numbers.
+    fn locate_by_place(
+        &self,
+        relation: &Relation,
+        present: &[ColumnInfo],
+        below: &[&ColumnInfo],
+    ) -> Option<usize> {
         let index = below.len();
-        let is_next = below.last().map_or(self.number == 1, |last| {
-            last.number + 1 == self.number && names.get(index - 1) == Some(&&last.name)
-        });
-        let column = relation.columns.get(index)?;
-        let is_other = present.iter().any(|one| one.name == column.name);
-        let is_same = names.len() == published.len() && is_next && !is_other;
-        (is_same && self.find(present)?.type_id == column.type_id).then_some(index)
+        let logged = relation.columns.get(index)?;
+        let is_next = match below.last() {
+            Some(last) => {
+                last.number + 1 == self.number && relation.columns[index - 1].name == last.name
+            }
+            None => self.number == 1,
+        };
+        let has_free_name = present.iter().all(|one| one.name != logged.name);
+        let has_type = self.find(present)?.type_id == logged.type_id;
+        (is_next && has_free_name && has_type).then_some(index)
     }
 }
 

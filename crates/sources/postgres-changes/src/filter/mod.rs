@@ -4,7 +4,9 @@
 //! Invariant: the stream, a snapshot and `init` all compile a condition here, in the same way.
 
 mod columns;
+mod compiler;
 mod predicate;
+mod statement;
 
 use postrider_core::Result;
 use postrider_postgres_replication::pgoutput::{Column, Relation};
@@ -14,7 +16,7 @@ use tokio_postgres::types::Type;
 use crate::catalog::TableInfo;
 use crate::config::TableConfig;
 use crate::filter::columns::{BoundColumn, may_name};
-use crate::filter::predicate::{Input, PredicateBuilder};
+use crate::filter::compiler::{Input, PredicateBuilder};
 use crate::publication::remedy::advise_full_identity;
 use crate::table::row_key::has_old_rows;
 use crate::table::to_relation;
