@@ -1,8 +1,13 @@
 //! Reads the next chunks of snapshots, and writes the watermark after them
 //! (docs/design/postgres-changes.md).
 //!
+//! This file has the transaction, and `steps` has what is read in it for each table.
+//!
 //! Invariant: a chunk sees every transaction that the consumer has had, and every transaction that
 //! it sees has committed below the watermark.
+
+mod filtered;
+mod steps;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,20 +21,15 @@ use tokio_postgres::types::Type;
 
 use super::Stream;
 use super::builder::TableBuilder;
-use super::filter::{RowFilters, describe_undecided};
+use super::filter::RowFilters;
 use super::log::LogState;
-use super::schedule::{Chunk, ChunkEffect, Scan, SnapshotScheduler, Watermark};
+use super::schedule::{Chunk, Scan, SnapshotScheduler, Watermark};
 use super::tracker::TableStates;
-use crate::catalog::{self, TableInfo};
-use crate::filter::{self, Predicate, Verdict};
+use crate::catalog;
 use crate::session::checkpoints::durably;
-use crate::session::keys;
-use crate::session::state::{SnapshotJob, SnapshotStep, TableState};
 use crate::shared::SharedState;
-use crate::snapshot::chunk::{self, CHUNK_BYTES, CHUNK_ROWS, ChunkRows, CopyResult, RowQuery};
-use crate::snapshot::heap::HeapCursor;
+use crate::snapshot::chunk::{CHUNK_BYTES, CHUNK_ROWS, CopyResult};
 use crate::snapshot::view::{self, ExportedSnapshot};
-use crate::table::Table;
 
 /// The timeout for reading chunks. The server's own timeout is shorter; this one catches a silent
 /// network.
@@ -48,13 +48,6 @@ const WRITE_WATERMARK: &str = concat!(
     durably!()
 );
 
-/// Where the rows of a chunk come from.
-enum RowSource<'a> {
-    /// The rows that meet these conditions, one condition after another, in key order.
-    Index(&'a [String]),
-    Heap(&'a mut HeapCursor),
-}
-
 /// One transaction that reads tables, and what it has read so far.
 struct ReadTransaction {
     connection: Connection,
@@ -65,15 +58,20 @@ struct ReadTransaction {
     scan: Option<Box<Scan>>,
     /// The number of rows that the transaction may still read.
     rows_left: usize,
+    /// Whether a read has stopped at the size limit, which leaves the connection unusable.
     is_cut: bool,
 }
 
-/// Returns the step that follows the last rows of a snapshot.
-fn find_step_after_rows(table: &Table, condition: Option<&str>) -> SnapshotStep {
-    if condition.is_none() && table.rule.find_deletes && table.has_key() {
-        SnapshotStep::Deletes(Vec::new())
-    } else {
-        SnapshotStep::End
+impl ReadTransaction {
+    fn count(&mut self, copied: &CopyResult) {
+        self.rows_left = self.rows_left.saturating_sub(copied.lines);
+        self.is_cut = copied.is_cut;
+    }
+
+    /// Returns whether the transaction may go on with another table.
+    fn has_room(&self) -> bool {
+        let bytes: usize = self.chunks.iter().map(|chunk| chunk.rows.size_bytes()).sum();
+        !self.is_cut && self.rows_left > 0 && bytes < CHUNK_BYTES
     }
 }
 
@@ -105,6 +103,7 @@ impl<'a> ChunkReader<'a> {
     pub(super) async fn read_chunks(mut self, ids: &[u32]) -> Result<()> {
         let read = async {
             if !self.read_in_transaction(ids).await? {
+                // The first table needs a scan, which a transaction prepares for one table alone.
                 self.read_in_transaction(&ids[..1]).await?;
             }
             Ok(())
@@ -140,11 +139,12 @@ impl<'a> ChunkReader<'a> {
         let open = catalog::list_writers(self.shared.store.connections(), &waiting).await?;
         let mut count = 0;
         for id in waiting {
-            let current = open.iter().filter(|(table, _)| *table == id).map(|(_, one)| one.clone());
-            let current = Vec::from_iter(current);
+            let own = open.iter().filter(|(table, _)| *table == id);
+            let still_open = Vec::from_iter(own.map(|(_, writer)| writer.clone()));
+            // Only the writers of the first attempt count. Later ones began after the publication.
             let writers = &mut self.snapshots.schedule_mut(id).writers;
-            let writers = writers.get_or_insert_with(|| current.clone());
-            writers.retain(|one| current.contains(one));
+            let writers = writers.get_or_insert_with(|| still_open.clone());
+            writers.retain(|writer| still_open.contains(writer));
             count += writers.len();
         }
         match count {
@@ -176,24 +176,17 @@ impl<'a> ChunkReader<'a> {
         rate.map_or(CHUNK_ROWS, |rate| CHUNK_ROWS.min(rate.div_ceil(4) as usize))
     }
 
-    /// Sizes the table's next chunk by the chunk that was just read, and applies `snapshot_rate`.
-    fn record_read(&mut self, id: u32, copied: &CopyResult, limit: usize) {
-        let read = copied.lines;
-        let fitting = CHUNK_BYTES * read.max(1) / copied.rows.size_bytes().max(1);
-        let schedule = self.snapshots.schedule_mut(id);
-        schedule.chunk_rows = fitting.clamp(1, CHUNK_ROWS.min(limit * 16));
-        if let Some(rate) = self.shared.config.snapshot_rate {
-            self.snapshots.throttle(Duration::from_secs_f64(read as f64 / rate as f64));
-        }
-    }
-
     /// Reads the tables in one transaction, and queues the result. Returns `false` if it has only
     /// found out that the tables need scans.
     async fn read_in_transaction(&mut self, ids: &[u32]) -> Result<bool> {
         let shared = self.shared;
         let connections = shared.store.connections();
+
+        // 1. Wait until a new database snapshot sees all that the chunks must not be older than.
         self.check_writers(ids).await?;
         self.log.wait_until_visible(connections).await?;
+
+        // 2. Take the database snapshot, and lock the tables.
         let connection = self.take_connection().await?;
         let exported = match ids {
             [id] if self.snapshots.schedule_mut(*id).needs_scan => {
@@ -216,14 +209,11 @@ impl<'a> ChunkReader<'a> {
             rows_left: self.max_chunk_rows(),
             is_cut: false,
         };
+
+        // 3. Read the tables, and release their locks.
         for info in tables {
             self.read_table(&mut transaction, info).await?;
-            let bytes: usize = transaction.chunks.iter().map(|chunk| chunk.rows.size_bytes()).sum();
-            if transaction.is_cut
-                || transaction.rows_left == 0
-                || bytes >= CHUNK_BYTES
-                || Instant::now() > deadline
-            {
+            if !transaction.has_room() || Instant::now() > deadline {
                 break;
             }
         }
@@ -235,257 +225,11 @@ impl<'a> ChunkReader<'a> {
         if transaction.chunks.is_empty() && transaction.scan.is_none() {
             return Ok(false);
         }
+
+        // 4. Write the watermark last, so that it lies beyond every commit that the chunks saw.
         self.snapshots.watermark = self.write_watermark().await?;
         self.snapshots.chunks = transaction.chunks.into();
         self.snapshots.scan = transaction.scan;
         Ok(true)
-    }
-
-    /// Reads what the table's next snapshot step needs.
-    async fn read_table(
-        &mut self,
-        transaction: &mut ReadTransaction,
-        info: TableInfo,
-    ) -> Result<()> {
-        if info.publication.is_none() {
-            return Err(Error::transient(
-                "the table is not in the publication; run postrider init",
-            ));
-        }
-        let table = self.builder.build_from_catalog(self.states, &info).await?;
-        let table =
-            table.ok_or_else(|| Error::transient("no [[source.table]] matches the table"))?;
-        let state = self.states.get(&info.id).cloned().unwrap_or_default();
-        let schedule = self.snapshots.schedule_mut(info.id);
-        let job = if state.reread.is_empty() || schedule.is_jobs_turn {
-            state.jobs.first()
-        } else {
-            None
-        };
-        schedule.is_jobs_turn = job.is_none();
-        let limit = schedule.chunk_rows.min(transaction.rows_left);
-        // A scan's cursor is not stored, so an interrupted scan begins again.
-        let is_first = job.is_some_and(|job| match job.step {
-            SnapshotStep::Begin => true,
-            SnapshotStep::Rows(_) => table.order.is_empty(),
-            SnapshotStep::Deletes(_) | SnapshotStep::End => false,
-        });
-        let mut chunk = Chunk {
-            table,
-            snapshot: Some(Arc::clone(&transaction.snapshot)),
-            rows: ChunkRows::default(),
-            is_first,
-            effect: ChunkEffect::Job(SnapshotStep::End),
-        };
-        let is_known = state.schema.as_ref().map_or(is_first, |old| *old == chunk.table.schema);
-        match job.map(|job| (job, &job.step)) {
-            _ if !is_known => (chunk.is_first, chunk.effect) = (false, ChunkEffect::SendSchema),
-            Some((_, SnapshotStep::End)) => {}
-            Some((job, SnapshotStep::Deletes(after))) => {
-                self.find_deletes(&state, job, after, &mut chunk).await?;
-            }
-            Some((job, _)) if chunk.table.order.is_empty() => {
-                return self.read_heap(transaction, info, (job, limit), chunk).await;
-            }
-            _ => self.read_by_key(transaction, &info, (&state, job, limit), &mut chunk).await?,
-        }
-        transaction.chunks.push(chunk);
-        Ok(())
-    }
-
-    /// Reads the next rows of the snapshot `job` in key order. Without a job, it reads the single
-    /// rows whose keys are in `state.reread`.
-    async fn read_by_key(
-        &mut self,
-        transaction: &mut ReadTransaction,
-        info: &TableInfo,
-        (state, job, limit): (&TableState, Option<&SnapshotJob>, usize),
-        chunk: &mut Chunk,
-    ) -> Result<()> {
-        let table = &*chunk.table;
-        let condition = job.and_then(|job| job.filter.as_deref());
-        let count = state.reread.len().min(limit);
-        let parts = match job.map(|job| &job.step) {
-            None => vec![chunk::select_keys(info, table, &state.reread[..count])],
-            Some(SnapshotStep::Rows(after)) => chunk::select_after(table, after),
-            Some(_) => chunk::select_after(table, &[]),
-        };
-        let source = (RowSource::Index(&parts), condition);
-        let copied =
-            self.copy_filtered(&transaction.connection, (info, table), source, limit).await?;
-        self.record_read(info.id, &copied, limit);
-        transaction.rows_left = transaction.rows_left.saturating_sub(copied.lines);
-        transaction.is_cut = copied.is_cut;
-        chunk.effect = match job {
-            // The read was cut short, so it is unknown which keys are done. The next read takes
-            // fewer.
-            None if copied.is_cut && count > 1 => ChunkEffect::Reread(0),
-            None => ChunkEffect::Reread(count),
-            Some(_) if copied.is_cut || copied.lines == limit => {
-                ChunkEffect::Job(SnapshotStep::Rows(copied.find_last_key(table)))
-            }
-            Some(_) => ChunkEffect::Job(find_step_after_rows(table, condition)),
-        };
-        chunk.rows = copied.rows;
-        Ok(())
-    }
-
-    /// Reads a table without an index to page by as one chunk if it is small, or else prepares a
-    /// scan.
-    async fn read_heap(
-        &mut self,
-        transaction: &mut ReadTransaction,
-        info: TableInfo,
-        (job, limit): (&SnapshotJob, usize),
-        mut chunk: Chunk,
-    ) -> Result<()> {
-        let condition = job.filter.as_deref();
-        if condition.is_some() && !chunk.table.has_key() {
-            return Err(Error::permanent("the table has no key, so it can only be read whole"));
-        }
-        let connection = &transaction.connection;
-        let mut cursor = HeapCursor::open(connection, &info).await?;
-        if let Some(exported) = transaction.exported.take() {
-            // Read no rows, so that a missing right shows before a truncate event is sent.
-            let source = (RowSource::Heap(&mut cursor), condition);
-            self.copy_filtered(connection, (&info, &chunk.table), source, 0).await?;
-            transaction.scan = Some(Box::new(Scan {
-                table: chunk.table,
-                info,
-                exported,
-                snapshot: Arc::clone(&transaction.snapshot),
-                cursor,
-                condition: job.filter.clone(),
-                is_begun: false,
-                has_warned: false,
-            }));
-            return Ok(());
-        }
-        if cursor.is_small() {
-            let source = (RowSource::Heap(&mut cursor), condition);
-            let copied =
-                self.copy_filtered(connection, (&info, &chunk.table), source, limit).await?;
-            self.record_read(info.id, &copied, limit);
-            transaction.rows_left = transaction.rows_left.saturating_sub(copied.lines);
-            transaction.is_cut = copied.is_cut;
-            chunk.rows = copied.rows;
-        }
-        if cursor.is_done() {
-            chunk.effect = ChunkEffect::Job(find_step_after_rows(&chunk.table, condition));
-            transaction.chunks.push(chunk);
-        } else {
-            self.snapshots.schedule_mut(info.id).needs_scan = true;
-        }
-        Ok(())
-    }
-
-    async fn read_scan_chunk(&mut self, scan: &mut Scan) -> Result<Option<(Chunk, i64)>> {
-        let id = scan.table.id;
-        let Some(at_us) = scan.exported.touch().await else { return Ok(None) };
-        let connection = self.take_connection().await?;
-        let connections = self.shared.store.connections();
-        if !view::begin(connections, &connection, &[id], Some(&scan.exported)).await? {
-            return Ok(None);
-        }
-        view::reset_planning(&connection).await?;
-        let limit = self.max_chunk_rows().min(self.snapshots.schedule_mut(id).chunk_rows);
-        let condition = scan.condition.as_deref();
-        let mut cursor = scan.cursor;
-        let source = (RowSource::Heap(&mut cursor), condition);
-        let copied =
-            self.copy_filtered(&connection, (&scan.info, &scan.table), source, limit).await?;
-        if !copied.is_cut {
-            self.keep_connection(connection).await?;
-        }
-        // The cursor moves only after success, so that a chunk that fails is read again.
-        scan.cursor = cursor;
-        self.record_read(id, &copied, limit);
-        let next = if cursor.is_done() {
-            find_step_after_rows(&scan.table, condition)
-        } else {
-            SnapshotStep::Rows(Vec::new())
-        };
-        let chunk = Chunk {
-            table: Arc::clone(&scan.table),
-            snapshot: Some(Arc::clone(&scan.snapshot)),
-            rows: copied.rows,
-            is_first: false,
-            effect: ChunkEffect::Job(next),
-        };
-        Ok(Some((chunk, at_us)))
-    }
-
-    /// Fills the chunk with the next keys whose rows are gone. Since the snapshot began, each
-    /// existing row was read or inserted. So if `find_deletes` has stored a key that had no such
-    /// event, its row is gone.
-    async fn find_deletes(
-        &self,
-        state: &TableState,
-        job: &SnapshotJob,
-        after: &[u8],
-        chunk: &mut Chunk,
-    ) -> Result<()> {
-        let store = &self.shared.store;
-        let whose = (self.consumer, chunk.table.id);
-        let since = job.since.as_ref();
-        let key_since = state.key_since.as_ref();
-        let (keys, next) = keys::find_untouched(store, whose, after, since, key_since).await?;
-        keys.iter().for_each(|key| chunk.rows.push_key(key.as_bytes()));
-        chunk.snapshot = None;
-        chunk.effect = ChunkEffect::Job(next.map_or(SnapshotStep::End, SnapshotStep::Deletes));
-        Ok(())
-    }
-
-    /// Reads up to `limit` rows. Returns those that meet the filter and an operator's condition.
-    async fn copy_filtered(
-        &mut self,
-        connection: &Connection,
-        (info, table): (&TableInfo, &Table),
-        (source, condition): (RowSource<'_>, Option<&str>),
-        limit: usize,
-    ) -> Result<CopyResult> {
-        let predicate = self.compile_for_chunk(table, info).await?;
-        // An error for one row fails the whole query. So after a failure the filter is evaluated
-        // separately, which isolates that row.
-        let has_failed = self.snapshots.schedule_mut(table.id).has_failed();
-        let portable = predicate.as_ref().and_then(|one| one.portable.as_deref());
-        let portable = if has_failed { None } else { portable };
-        let predicate = if portable.is_none() { predicate.as_ref() } else { None };
-        let conditions = condition.into_iter().chain(portable).collect();
-        let needed = predicate.map(|predicate| &predicate.indexes[..]);
-        let query = RowQuery { info, table, conditions, needed };
-        let mut copied = match source {
-            RowSource::Index(parts) => chunk::copy(connection, &query, parts, limit).await?,
-            RowSource::Heap(cursor) => cursor.copy(connection, &query, limit).await?,
-        };
-        let Some(predicate) = predicate else { return Ok(copied) };
-        let verdicts =
-            predicate.evaluate(self.shared.store.connections(), &copied.texts.rows).await?;
-        let verdicts = verdicts.map_err(|reason| describe_undecided(table, &reason))?;
-        if verdicts.contains(&Verdict::Unknown) {
-            return Err(Error::transient("a type was altered while the table was read"));
-        }
-        if verdicts.contains(&Verdict::Raises) {
-            self.filters.warn_once(table, Verdict::Raises, self.consumer);
-        }
-        copied.rows.retain(&Vec::from_iter(verdicts.iter().map(|one| *one == Verdict::Meets)));
-        Ok(copied)
-    }
-
-    async fn compile_for_chunk(
-        &self,
-        table: &Table,
-        info: &TableInfo,
-    ) -> Result<Option<Predicate>> {
-        let Some(condition) = &table.rule.filter else { return Ok(None) };
-        let stored = self.states.get(&table.id).and_then(|state| state.filter.clone());
-        let mut state = stored.unwrap_or_default();
-        state.bind(Some(condition), &info.columns);
-        let connections = self.shared.store.connections();
-        let compiled = filter::compile_present(connections, (&table.rule, &state), info).await?;
-        match compiled {
-            Err(_) if state.is_adopted && info.filter.is_some() => Ok(None),
-            other => other.map(Some).map_err(|reason| describe_undecided(table, &reason)),
-        }
     }
 }
