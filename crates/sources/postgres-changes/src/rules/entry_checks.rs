@@ -4,6 +4,9 @@
 //! Invariant: a table or column name that an earlier `init` or `reload` has checked and stored is
 //! not refused if that table or column has gone since.
 
+mod columns;
+
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use postrider_core::{Error, Notice, Result};
@@ -21,6 +24,7 @@ use crate::rules::privacy::fold;
 use crate::rules::stored_rules::{self, ProtectedColumns, StoredRules};
 use crate::rules::{is_any_like, is_like};
 use crate::shared::RuleContext;
+use columns::{check_columns, check_lists};
 
 /// Lists all tables outside the system's schemas and Postrider's own (`$1`). It locks no table.
 const TABLES: &str = "SELECT json_build_object('id', c.oid::bigint,
@@ -63,6 +67,12 @@ pub(crate) async fn list_tables(context: &RuleContext<'_>) -> Result<Vec<TableCo
     let RuleContext { connections, names, .. } = *context;
     let params = [(&names.schema() as _, Type::TEXT)];
     connections.query("list the columns", TABLES, &params).await?.iter().map(parse_row).collect()
+}
+
+/// A table whose rows would be sent, and the `[[source.table]]` rule that applies to it.
+struct SentTable<'a> {
+    table: &'a TableColumns,
+    entry: Cow<'a, TableConfig>,
 }
 
 /// What the checks have found if they accept all `[[source.table]]` rules.
@@ -113,52 +123,106 @@ impl RuleContext<'_> {
         checked.protected.system = system;
         self.check_exclude(stored, &tables)?;
         checked.protected.names = self.list_protected_names(stored, system, &tables);
-        let mut taken = vec![Vec::new(); self.rules.0.len()];
-        let ids: Vec<u32> = tables.iter().map(|table| table.id).collect();
-        let mut histories = history::read(self.connections, None, &ids).await?;
-        let edition = Edition::read(self).await?;
-        for table in &tables {
-            let history = histories.remove(&table.id).unwrap_or_default();
-            let names = self.list_names(table);
-            let entry = find_entry(self.rules, &names, &history.parents, edition.is_first());
-            let is_sent = !is_excluded(&self.exclude, &[&table.name], &history)
-                && table.root.as_ref().is_none_or(|root| self.rules.find(&[root]).is_some());
-            let entry = match entry {
-                Some(entry) if is_sent => entry,
-                _ => continue,
-            };
-            let all = [&table.name].into_iter().chain(&history.levels).map(String::as_str);
-            let all: Vec<&str> = all.collect();
-            self.rules.check_overruled(&entry, &all, &table.columns, &table.key)?;
-            let is_own = |entry: &TableConfig| names.iter().any(|name| entry.is_match(name));
-            if let Some(index) = self.rules.0.iter().position(is_own) {
-                taken[index].push(table);
-            }
-            let before = stored.map(|stored| stored.list_protected(system, table.id));
-            let mut numbers = before.unwrap_or_default();
-            numbers.extend(table.numbers.iter().copied().zip(table.columns.iter().cloned()));
-            numbers.retain(|(_, name)| entry.is_protected(name));
-            if !numbers.is_empty() && names[0] == table.name {
-                checked.protected.tables.insert(table.id, numbers);
-            }
-        }
-        let entries = self.rules.0.iter().zip(&taken).enumerate();
-        for (index, (entry, own)) in entries.filter(|(_, (entry, _))| entry.is_protective()) {
-            let former = stored.and_then(|all| all.tables.0.iter().find(|e| e.name == entry.name));
-            if former.is_none_or(|former| !former.is_protective()) {
-                self.check_name(index, &tables)?;
-            }
-            let is_known = |name: &String| {
-                followed.contains(name)
-                    || former.is_some_and(|former| former.list_named().any(|(_, n)| n == name))
-            };
-            check_lists(entry, own)?;
-            checked.warnings.extend(check_columns(entry, own, &is_known)?);
-            if entry.is_pattern() && !tables.iter().any(|table| entry.is_match(&table.name)) {
-                checked.warnings.push(describe_idle(entry, "it matches no table"));
+        let sent = self.match_tables(&tables).await?;
+        checked.protected.tables = self.list_protected_columns(stored, system, &sent);
+        for (entry, own) in self.rules.0.iter().zip(self.group_by_entry(&sent)) {
+            if entry.is_protective() {
+                let warnings = self.check_entry(entry, (&own, &tables), stored, followed)?;
+                checked.warnings.extend(warnings);
             }
         }
         Ok(checked)
+    }
+
+    /// Returns, for each table, the number and name of each column that has a protected name now,
+    /// or had it when the rules were last stored.
+    fn list_protected_columns(
+        &self,
+        stored: Option<&StoredRules>,
+        system: u64,
+        sent: &[SentTable<'_>],
+    ) -> BTreeMap<u32, BTreeSet<(i16, String)>> {
+        let mut all = BTreeMap::new();
+        for SentTable { table, entry } in sent {
+            let former = stored.map(|stored| stored.list_protected(system, table.id));
+            let mut columns = former.unwrap_or_default();
+            columns.extend(table.numbers.iter().copied().zip(table.columns.iter().cloned()));
+            columns.retain(|(_, name)| entry.is_protected(name));
+            if !columns.is_empty() && self.is_sent_by_own_name(table) {
+                all.insert(table.id, columns);
+            }
+        }
+        all
+    }
+
+    /// Returns, for each rule in order, the tables for which it is the first rule that matches.
+    fn group_by_entry<'t>(&self, sent: &[SentTable<'t>]) -> Vec<Vec<&'t TableColumns>> {
+        let mut groups = vec![Vec::new(); self.rules.0.len()];
+        for SentTable { table, .. } in sent {
+            let names = self.list_names(table);
+            let is_own = |entry: &TableConfig| names.iter().any(|name| entry.is_match(name));
+            if let Some(index) = self.rules.0.iter().position(is_own) {
+                groups[index].push(*table);
+            }
+        }
+        groups
+    }
+
+    /// Returns the tables whose rows would be sent, each with the rule that applies to it. Fails if
+    /// that rule would send what another rule for the table protects.
+    async fn match_tables<'t>(&'t self, tables: &'t [TableColumns]) -> Result<Vec<SentTable<'t>>> {
+        let ids: Vec<u32> = tables.iter().map(|table| table.id).collect();
+        let mut histories = history::read(self.connections, None, &ids).await?;
+        let edition = Edition::read(self).await?;
+        let mut sent = Vec::new();
+        for table in tables {
+            let history = histories.remove(&table.id).unwrap_or_default();
+            // A partition is published with its root, or not at all.
+            let lacks_root =
+                table.root.as_ref().is_some_and(|root| self.rules.find(&[root]).is_none());
+            if lacks_root || is_excluded(&self.exclude, &[&table.name], &history) {
+                continue;
+            }
+            let names = self.list_names(table);
+            let entry = find_entry(self.rules, &names, &history.parents, edition.is_first());
+            let Some(entry) = entry else { continue };
+            let levels = [&table.name].into_iter().chain(&history.levels).map(String::as_str);
+            let levels = Vec::from_iter(levels);
+            self.rules.check_overruled(&entry, &levels, &table.columns, &table.key)?;
+            sent.push(SentTable { table, entry });
+        }
+        Ok(sent)
+    }
+
+    /// Checks the names in a rule that protects data, and returns the warnings. `own` has the
+    /// tables for which it is the first rule that matches.
+    fn check_entry(
+        &self,
+        entry: &TableConfig,
+        (own, all): (&[&TableColumns], &[TableColumns]),
+        stored: Option<&StoredRules>,
+        followed: &BTreeSet<String>,
+    ) -> Result<Vec<Notice>> {
+        // A stored name is not checked again, because a migration may have removed it since.
+        let former = stored.and_then(|all| all.tables.0.iter().find(|one| one.name == entry.name));
+        if !former.is_some_and(TableConfig::is_protective) {
+            self.check_name(entry, all)?;
+        }
+        let is_known = |name: &String| {
+            followed.contains(name)
+                || former.is_some_and(|former| former.list_named().any(|(_, own)| own == name))
+        };
+        check_lists(entry, own)?;
+        let mut warnings = check_columns(entry, own, &is_known)?;
+        if entry.is_pattern() && !all.iter().any(|table| entry.is_match(&table.name)) {
+            warnings.push(describe_idle(entry, "it matches no table"));
+        }
+        Ok(warnings)
+    }
+
+    /// Returns false for a partition whose rows are sent under its root's name.
+    fn is_sent_by_own_name(&self, table: &TableColumns) -> bool {
+        self.list_names(table)[0] == table.name
     }
 
     /// Returns the name under which a `[[source.table]]` rule protects each table. A renamed table
@@ -175,11 +239,11 @@ impl RuleContext<'_> {
             let former = stored.map_or("", |stored| stored.find_protected_name(system, table.id));
             let present = table.root.as_deref().unwrap_or(&table.name);
             let mut names = [present, former];
+            // If both names are protected, the earlier rule applies.
             names.sort_by_key(|name| self.rules.0.iter().position(|entry| entry.is_match(name)));
             Some((table.id, names.into_iter().find(is_protected)?.to_owned()))
         };
-        let is_sent = |table: &&TableColumns| self.list_names(table)[0] == table.name;
-        tables.iter().filter(is_sent).filter_map(find).collect()
+        tables.iter().filter(|table| self.is_sent_by_own_name(table)).filter_map(find).collect()
     }
 
     /// Refuses a new name in `exclude` that matches no table, but looks like a misspelling of a
@@ -223,8 +287,7 @@ impl RuleContext<'_> {
 
     /// Refuses a `[[source.table]]` rule whose `name` probably fails to match the intended table,
     /// for example because it has the wrong case or names a partition.
-    fn check_name(&self, index: usize, tables: &[TableColumns]) -> Result<()> {
-        let entry = &self.rules.0[index];
+    fn check_name(&self, entry: &TableConfig, tables: &[TableColumns]) -> Result<()> {
         let name = &entry.name;
         let matched = tables.iter().find(|table| entry.is_match(&table.name));
         let folded = TableConfig::new(fold(name));
@@ -250,78 +313,11 @@ impl RuleContext<'_> {
     }
 }
 
-fn refuse(entry: &TableConfig, problem: &str) -> Error {
-    Error::permanent(format!("[[source.table]] {:?} can never apply: {problem}", entry.name))
-        .with_code(codes::TABLES_PRIVACY)
-}
-
 fn describe_idle(entry: &TableConfig, reason: &str) -> Notice {
     codes::TABLES_IDLE.notice(format!(
         "[[source.table]] {:?} has no effect so far: {reason}; check the spelling",
         entry.name
     ))
-}
-
-/// Refuses a `[[source.table]]` rule whose `hash` contradicts its `hide` or `columns`.
-fn check_lists(entry: &TableConfig, tables: &[&TableColumns]) -> Result<()> {
-    for name in &entry.hash {
-        let is_listed = entry.columns.is_empty() || entry.columns.contains(name);
-        let is_key =
-            entry.key.contains(name) || tables.iter().any(|table| table.key.contains(name));
-        let problem = if entry.hide.contains(name) {
-            "is in both `hide` and `hash`; remove it from one of them"
-        } else if !is_listed && !is_key && !tables.is_empty() {
-            "is in `hash` but not in `columns`, so it is not sent; add it to `columns`, or remove \
-             it from `hash`"
-        } else {
-            continue;
-        };
-        return Err(refuse(entry, &format!("column {name:?} {problem}")));
-    }
-    Ok(())
-}
-
-/// Refuses a column name that is probably wrong. A `[[source.table]]` rule with a pattern may name
-/// columns that only future tables will have. Such a name gets only a warning, if the rule names
-/// any existing column.
-fn check_columns(
-    entry: &TableConfig,
-    tables: &[&TableColumns],
-    is_known: &dyn Fn(&String) -> bool,
-) -> Result<Vec<Notice>> {
-    if tables.is_empty() {
-        return Ok(Vec::new());
-    }
-    let present: BTreeSet<&String> = tables.iter().flat_map(|table| &table.columns).collect();
-    let is_used = entry.list_named().any(|(_, name)| present.contains(name) || is_known(name));
-    let mut warnings = Vec::new();
-    for (list, name) in entry.list_named() {
-        let is_free = |column: &&String| !entry.list_named().any(|(_, named)| named == *column);
-        let is_missing = !present.contains(name);
-        let lacking = tables.iter().filter(|table| !table.columns.contains(name));
-        let mut others = lacking.flat_map(|table| &table.columns).filter(is_free);
-        let near = if is_missing {
-            find_near(name, others)
-        } else {
-            others.find(|column| list != "columns" && fold(column) == fold(name))
-        };
-        let is_wrong = near.is_some() || is_missing && !(entry.is_pattern() && is_used);
-        let subject = if entry.is_pattern() { "a table that it matches" } else { "the table" };
-        if is_wrong && !is_known(name) {
-            let remedy = match near {
-                Some(near) if is_missing => format!("write {near:?} if you mean that column"),
-                Some(near) => format!("add its spelling {near:?}"),
-                None => "correct or remove that name".to_owned(),
-            };
-            let problem = format!("{subject} has no column {name:?}; in `{list}`, {remedy}");
-            return Err(refuse(entry, &problem));
-        }
-        if is_missing && entry.is_pattern() {
-            let reason = format!("none of its tables has the column {name:?} of `{list}`");
-            warnings.push(describe_idle(entry, &reason));
-        }
-    }
-    Ok(warnings)
 }
 
 /// Returns whether two table names differ by a typo. Schema and table are compared separately,
@@ -332,15 +328,4 @@ fn is_misspelt(name: &str, other: &str) -> bool {
     };
     let parts = name.split_once('.').zip(other.split_once('.'));
     parts.is_some_and(|(one, two)| is_near(one.0, two.0) && is_near(one.1, two.1))
-}
-
-/// Finds a column whose name differs from `name` by case, by a typo, or by an added word.
-fn find_near<'a>(name: &str, columns: impl Iterator<Item = &'a String>) -> Option<&'a String> {
-    let name = fold(name);
-    let columns: Vec<_> = columns.map(|column| (fold(column), column)).collect();
-    let folded = columns.iter().map(|(folded, _)| folded.as_str());
-    let similar = if name.len() >= MIN_MISSPELT_BYTES { nearest(&name, folded) } else { None };
-    let has_word = |folded: &str| format!("_{folded}_").contains(&format!("_{name}_"));
-    let found = columns.iter().find(|(folded, _)| Some(folded.as_str()) == similar);
-    found.or_else(|| columns.iter().find(|(folded, _)| has_word(folded))).map(|(_, column)| *column)
 }

@@ -18,6 +18,7 @@ use crate::shared::RuleContext;
 /// A column's number and name. The number survives a rename, but not a dump and restore.
 pub(crate) type Column = (i16, String);
 
+/// The names under which one table and its columns were excluded or protected.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Past {
@@ -37,20 +38,26 @@ impl Past {
     /// `restored` has the table's new columns. If a protected column is missing, each unknown
     /// column is protected, because it may be the missing column under a new name.
     pub(crate) fn carry(self, restored: &[Column]) -> Self {
-        let is_known = |name: &String| self.columns.iter().any(|(_, known)| known == name);
         let mut protected = BTreeSet::new();
-        for (number, listed) in &self.protected {
-            let Some((_, last)) = self.columns.iter().find(|(own, _)| own == number) else {
-                continue;
-            };
-            let is_missing = restored.iter().all(|(_, name)| name != last);
-            let successors =
-                restored.iter().filter(|(_, name)| name == last || is_missing && !is_known(name));
-            protected.extend(successors.map(|(number, _)| (*number, listed.clone())));
+        for (old_number, protected_name) in &self.protected {
+            for number in self.list_successors(*old_number, restored) {
+                protected.insert((number, protected_name.clone()));
+            }
         }
         // The empty `seen_as` makes the next call of `record` store this value again, for the
         // restored database.
         Self { names: self.names, protected, seen_as: String::new(), columns: restored.to_vec() }
+    }
+
+    /// Returns the numbers that a column may have after a restore.
+    fn list_successors(&self, old_number: i16, restored: &[Column]) -> Vec<i16> {
+        let last_seen = self.columns.iter().find(|(number, _)| *number == old_number);
+        let Some((_, last_name)) = last_seen else { return Vec::new() };
+        if let Some((number, _)) = restored.iter().find(|(_, name)| name == last_name) {
+            return vec![*number];
+        }
+        let is_unknown = |name: &String| self.columns.iter().all(|(_, known)| known != name);
+        restored.iter().filter(|(_, name)| is_unknown(name)).map(|(number, _)| *number).collect()
     }
 
     /// Returns whether the column has had a name that the `[[source.table]]` rule protects, and has
@@ -79,7 +86,7 @@ fn list_column_renames<'a>(table: &'a TableColumns, past: &'a Past) -> Vec<Colum
 }
 
 /// Returns the table's stored `Past`, extended by the names under which it and its columns are
-/// protected now.
+/// protected now. `renames` maps the former name of each renamed table to its present name.
 fn extend(
     table: &TableColumns,
     history: &TableHistory,
@@ -91,11 +98,13 @@ fn extend(
     // renamed.
     let followed = history.past.names.iter().filter_map(|name| renames.get(name.as_str()));
     past.names.extend(followed.map(|name| (*name).to_owned()));
+    // The table's present name and those of the tables above it count if they are guarded now.
     let is_guarded = |name: &&String| {
         is_any_like(exclude, name) || rules.find(&[name]).is_some_and(TableConfig::is_protective)
     };
     let present = [&table.name].into_iter().chain(&history.levels).chain(&history.parents);
     past.names.extend(present.filter(is_guarded).cloned());
+    // Nothing is stored for a table that was never excluded or protected.
     if past.names.is_empty() {
         return past;
     }
@@ -109,6 +118,7 @@ fn extend(
             past.protected.extend(own.map(|(number, _)| (*number, rename.to.to_owned())));
         }
     }
+    // The rule for any of the table's names protects its present columns.
     for entry in past.names.iter().filter_map(|name| rules.find(&[name])) {
         past.protected
             .extend(past.columns.iter().filter(|(_, name)| entry.is_protected(name)).cloned());
@@ -126,20 +136,26 @@ pub(crate) async fn record(context: &RuleContext<'_>) -> Result<()> {
     let tables = list_tables(context).await?;
     let ids = Vec::from_iter(tables.iter().map(|table| table.id));
     let histories = history::read(connections, Some(names), &ids).await?;
-    let renamed = tables.iter().filter_map(|table| {
-        let former = &histories.get(&table.id)?.past.seen_as;
-        (*former != table.name).then_some((former.as_str(), table.name.as_str()))
-    });
-    let renames = renamed.collect();
-    let pasts = tables.iter().filter_map(|table| Some((table, &histories.get(&table.id)?.past)));
-    let column_renames =
-        Vec::from_iter(pasts.flat_map(|(table, past)| list_column_renames(table, past)));
-    let changed = tables.iter().filter_map(|table| {
-        let history = histories.get(&table.id)?;
+    let known = tables.iter().filter_map(|table| Some((table, histories.get(&table.id)?)));
+    let known = Vec::from_iter(known);
+    // The renames of all tables are collected first, because one table's rename can concern its
+    // detached partitions.
+    let mut renames = HashMap::new();
+    let mut column_renames = Vec::new();
+    for (table, TableHistory { past, .. }) in &known {
+        if past.seen_as != table.name {
+            renames.insert(past.seen_as.as_str(), table.name.as_str());
+        }
+        column_renames.extend(list_column_renames(table, past));
+    }
+    let mut changed = Vec::new();
+    for (table, history) in &known {
         let past = extend(table, history, (&renames, &column_renames), context);
-        (past != history.past).then_some((table.id, past))
-    });
-    history::store(connections, names, "past", &Vec::from_iter(changed)).await
+        if past != history.past {
+            changed.push((table.id, past));
+        }
+    }
+    history::store(connections, names, "past", &changed).await
 }
 
 #[cfg(test)]
