@@ -14,11 +14,11 @@ use tokio::time::{Instant, sleep};
 
 use crate::codes;
 use crate::config::{SnapshotMode, TableConfigs};
-use crate::publication::comparison::Scope;
+use crate::publication::comparison::{Scope, Selection};
 use crate::publication::matched::MatchedTable;
 use crate::publication::{self, held_back};
 use crate::rules::past;
-use crate::shared::SharedState;
+use crate::shared::{RuleContext, SharedState};
 
 /// How long a new table waits before it is published. In this time its migration can finish, and an
 /// operator can run `init` with stricter `[[source.table]]` rules.
@@ -113,15 +113,16 @@ pub(crate) async fn check_done(shared: &SharedState) -> Result<DutyTurn> {
 }
 
 impl TableWatch<'_> {
+    /// Checks the tables if the catalog or the rules have changed, or if a check is due.
     async fn poll(&mut self) -> Result<()> {
         let shared = self.shared;
-        let connections = shared.store.connections();
         let rows = shared.store.query("look for new tables", DIGEST, &[]).await?;
         let rules = shared.rules();
         let inputs = Some((only_row(&rows)?.cell(0)?, Arc::clone(&rules)));
         if self.last_inputs == inputs && Instant::now() < self.due_at {
             return Ok(());
         }
+        // A relay with an outdated configuration file must not decide what is published.
         if !shared.sync_rules().await?.is_current {
             return Ok(());
         }
@@ -134,8 +135,19 @@ impl TableWatch<'_> {
         }
         let context = shared.with_rules(&rules);
         let mut selection = context.select(Scope::Incomplete).await?;
+        self.keep_publishable(&mut selection.matched, &rules).await?;
+        self.publish(&context, &selection).await
+    }
+
+    /// Keeps in `matched` the tables that the relay may publish now, and warns about those that
+    /// only a person can publish.
+    async fn keep_publishable(
+        &mut self,
+        matched: &mut Vec<MatchedTable>,
+        rules: &TableConfigs,
+    ) -> Result<()> {
         let first_seen_at = std::mem::take(&mut self.first_seen_at);
-        for table in std::mem::take(&mut selection.matched) {
+        for table in std::mem::take(matched) {
             // A published table that has got a key does not wait like a new table, because the log
             // lacks its deletes until it is published again.
             let is_new = table.info.publication.is_none();
@@ -144,21 +156,26 @@ impl TableWatch<'_> {
             }
             // A protection is checked first, because the remedy for a missing right is `init`,
             // which would publish the protected data.
-            let reason = held_back::find_reason(shared, &table, &rules).await?;
+            let reason = held_back::find_reason(self.shared, &table, rules).await?;
             match reason {
                 Some(reason) => self.log_held_back(&table.info.name(), &reason),
-                None if table.chosen.can_publish => selection.matched.push(table),
+                None if table.chosen.can_publish => matched.push(table),
                 None => self.log_refused(
                     &table.info.name(),
                     "the relay's role does not own the table and the publications",
                 ),
             }
         }
-        let script = context.build_script(&selection).await?;
+        Ok(())
+    }
+
+    /// Publishes each table in a transaction of its own. A locked table waits for the next poll.
+    async fn publish(&mut self, context: &RuleContext<'_>, selection: &Selection) -> Result<()> {
+        let script = context.build_script(selection).await?;
         for change in &script.changes {
             let table = selection.matched.iter().find(|table| table.info.id == change.id);
             let Some(table) = table.map(|table| table.info.name()) else { continue };
-            match script.try_change(connections, change).await {
+            match script.try_change(context.connections, change).await {
                 Ok(true) => self.log_published(&table),
                 Ok(false) => self.due_at = Instant::now(),
                 Err(error) if error.is_retryable() => return Err(error),
@@ -168,6 +185,8 @@ impl TableWatch<'_> {
         Ok(())
     }
 
+    /// Returns whether the table has waited long enough, and otherwise schedules a check for then.
+    /// `first_seen_at` is from the last check, so a table that has gone since is forgotten.
     fn is_old_enough(
         &mut self,
         table: &MatchedTable,

@@ -89,39 +89,62 @@ async fn try_once(shared: &SharedState, rules: &Arc<TableConfigs>, actor: Actor<
         // The last `init` or `reload` stored `strict = true`. A relay's start must not loosen that,
         // whatever its configuration file says.
         Actor::Relay if was_strict => return Ok(()),
+        // In strict mode, a relay's start stores the rules but leaves every table as it is.
         Actor::Relay if config.strict => {
             selection.matched.clear();
             selection.unwanted.clear();
         }
         Actor::Person { .. } if config.strict => {
-            let at = read_log_end(shared).await?;
-            selection.matched.retain(|table| {
-                let approver = actor.find_approver(config, table);
-                approvals.extend(approve(table, at, approver));
-                approver.is_some() || !table.chosen.history.approvals.is_empty()
-            });
+            approvals = keep_approved(shared, actor, &mut selection.matched).await?;
         }
+        // Without strict mode, the first `init` holds nothing back.
         _ if is_first => {}
-        _ => {
-            for table in std::mem::take(&mut selection.matched) {
-                let approver = actor.find_approver(config, &table);
-                match (held_back::find_reason(shared, &table, rules).await?, approver) {
-                    (Some(_), None) => continue,
-                    (Some(reason), Some(report)) => {
-                        let columns = Approval::new(&table).list_new(&Approvals::default());
-                        let subject = approval::describe(&table.info.name(), &columns);
-                        report(format!("{subject}, although {reason}"));
-                    }
-                    (None, _) => {}
-                }
-                selection.matched.push(table);
-            }
-        }
+        _ => remove_held_back(shared, rules, actor, &mut selection.matched).await?,
     }
     let script = context.build_init(store, &selection).await?;
+    // The approvals are stored first, so that a table is never published without its approval.
     history::store(connections, names, "approved", &approvals).await?;
     script.run(connections).await?;
     shared.record_stored(rules);
+    Ok(())
+}
+
+/// Approves the tables that `actor` may approve, and keeps in `matched` only the tables that have
+/// an approval. Returns the approvals to store.
+async fn keep_approved(
+    shared: &SharedState,
+    actor: Actor<'_>,
+    matched: &mut Vec<MatchedTable>,
+) -> Result<Vec<(u32, Approvals)>> {
+    // The LSN is read after the tables' columns, which the rule of approval relies on.
+    let at = read_log_end(shared).await?;
+    let mut approvals = Vec::new();
+    for table in std::mem::take(matched) {
+        let approver = actor.find_approver(&shared.config, &table);
+        approvals.extend(approve(&table, at, approver));
+        if approver.is_some() || !table.chosen.history.approvals.is_empty() {
+            matched.push(table);
+        }
+    }
+    Ok(approvals)
+}
+
+/// Removes from `matched` the tables that are held back, unless `actor` approves them.
+async fn remove_held_back(
+    shared: &SharedState,
+    rules: &TableConfigs,
+    actor: Actor<'_>,
+    matched: &mut Vec<MatchedTable>,
+) -> Result<()> {
+    for table in std::mem::take(matched) {
+        if let Some(reason) = held_back::find_reason(shared, &table, rules).await? {
+            let Some(report) = actor.find_approver(&shared.config, &table) else { continue };
+            let columns = Approval::new(&table).list_new(&Approvals::default());
+            let subject = approval::describe(&table.info.name(), &columns);
+            report(format!("{subject}, although {reason}"));
+        }
+        matched.push(table);
+    }
     Ok(())
 }
 

@@ -174,35 +174,26 @@ impl<'a> KeyAdvice<'a> {
     /// table's own identity decides whether updates are published.
     fn format_statements(&self, identity: Identity<'_>) -> String {
         let info = self.info;
-        let letter = match identity {
-            Identity::Default => "d",
-            Identity::Full => match find_full_prerequisite(info) {
-                Some(first) => return first,
-                None => "f",
-            },
-            Identity::Index(_) => "i",
-        };
-        let format = |[schema, table, present]: [&String; 3], index: Option<(&String, bool)>| {
-            let clause = match identity {
-                Identity::Default => "DEFAULT".to_owned(),
-                Identity::Full => "FULL".to_owned(),
-                Identity::Index(_) => format!("USING INDEX {}", quote_identifier(index?.0)),
-            };
-            let [schema, table] = [schema, table].map(|name| quote_identifier(name));
-            (present != letter || index.is_some_and(|(_, is_identity)| !is_identity))
-                .then(|| format!("ALTER TABLE {schema}.{table} REPLICA IDENTITY {clause}"))
-        };
+        if matches!(identity, Identity::Full)
+            && let Some(first) = find_full_prerequisite(info)
+        {
+            return first;
+        }
         let index = match identity {
             Identity::Index(index) => Some(index),
             Identity::Default | Identity::Full => None,
         };
-        let partitions = self.partitions.iter().filter_map(|one| {
-            let own = index.and_then(|index| one.indexes.get(&index.name));
-            format([&one.schema, &one.table, &one.identity], own.map(|(name, is)| (name, *is)))
-        });
-        let own = index.map(|index| (&index.name, index.is_identity));
-        let all = partitions.chain(format([&info.schema, &info.table, &info.identity], own));
-        format!("run {}", Vec::from_iter(all).join("; "))
+        let mut statements = Vec::new();
+        for partition in self.partitions {
+            let own_index = index.and_then(|index| partition.indexes.get(&index.name));
+            let own_index = own_index.map(|(name, is_identity)| (name.as_str(), *is_identity));
+            let names = [&*partition.schema, &*partition.table];
+            statements.extend(format_alter(names, &partition.identity, identity, own_index));
+        }
+        let own_index = index.map(|index| (index.name.as_str(), index.is_identity));
+        let names = [&*info.schema, &*info.table];
+        statements.extend(format_alter(names, &info.identity, identity, own_index));
+        format!("run {}", statements.join("; "))
     }
 
     /// Returns one notice for each limit that the table has because of its key.
@@ -235,4 +226,25 @@ impl<'a> KeyAdvice<'a> {
         }
         notes
     }
+}
+
+/// Returns the statement that gives one table or partition the `wanted` replica identity, or `None`
+/// if it has that identity or lacks the index. `present` is its letter in `pg_class.relreplident`.
+/// `own_index` is its own part of the wanted index, and whether that is its identity.
+fn format_alter(
+    names: [&str; 2],
+    present: &str,
+    wanted: Identity<'_>,
+    own_index: Option<(&str, bool)>,
+) -> Option<String> {
+    let (clause, has_it) = match wanted {
+        Identity::Default => ("DEFAULT".to_owned(), present == "d"),
+        Identity::Full => ("FULL".to_owned(), present == "f"),
+        Identity::Index(_) => {
+            let (name, is_identity) = own_index?;
+            (format!("USING INDEX {}", quote_identifier(name)), present == "i" && is_identity)
+        }
+    };
+    let [schema, table] = names.map(quote_identifier);
+    (!has_it).then(|| format!("ALTER TABLE {schema}.{table} REPLICA IDENTITY {clause}"))
 }

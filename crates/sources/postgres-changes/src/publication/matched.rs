@@ -9,7 +9,7 @@ use crate::codes;
 use crate::config::{ApplyOn, Envelope, PartitionName, TableConfig};
 use crate::publication::comparison::Selection;
 use crate::publication::key_advice::{KeyAdvice, Partitions};
-use crate::publication::member::{self, WantedMember, can_publish};
+use crate::publication::member::{self, PresentMember, WantedMember, can_publish};
 use crate::publication::remedy::advise_full_identity;
 use crate::publication::selection::ChosenTable;
 use crate::shared::RuleContext;
@@ -48,63 +48,65 @@ impl RuleContext<'_> {
         let present = selection.list_present(info.id);
         let has_list = present.iter().any(|one| one.columns.is_some());
         let has_filter = present.iter().any(|one| one.has_filter);
-        let is_on_server = rule.apply_on == ApplyOn::Server;
-        // While a relay of release 1516d68 is connected, the publication keeps its column lists and
-        // row filters. Otherwise that relay would send excluded rows, or read the table again.
-        let waits = selection.has_former_relay;
-        // Once a filter has moved to the relay, release 1516d68 can never read this source again.
-        // So with `edition = 1` the filter stays on the server until the owner changes the edition.
-        let keeps_filter = (waits || selection.edition.is_first() && version >= 150_000)
-            && (has_filter || !selection.is_closed_to_former_relays());
-        let filter = if is_on_server || keeps_filter { rule.filter.clone() } else { None };
         let withheld = member::list_withheld(&info, rule, present, version);
         let withheld_note = withheld.first().map(|column| describe_withheld(&column.name));
-        // The server refuses updates of a table that has both a column list and a full replica
-        // identity.
-        let can_list = version >= 150_000
-            && !info.is_full
-            && !(info.is_partitioned && self.config.partition_name == PartitionName::Leaf);
-        let sent = info.columns.iter().filter(|column| {
+
+        // 1. Decide what the publication should list.
+        let sent = Vec::from_iter(info.columns.iter().filter(|column| {
             member::is_sent(&info, rule, &column.name)
                 && !withheld.iter().any(|withheld| withheld.number == column.number)
-        });
-        let is_listed = can_list
-            && (is_on_server || waits && has_list || !withheld.is_empty())
-            && sent.clone().count() < info.columns.len();
-        let sent = sent.filter(|column| can_publish(&column.generated, version));
-        let sent: BTreeSet<i16> = sent.map(|column| column.number).collect();
-        let can_have_filter = filter.is_some() || !selection.is_closed_to_former_relays();
-        let allowed = if can_have_filter { rule.filter.as_ref() } else { None };
-        let is_narrowed =
-            present.iter().any(|one| one.is_narrower(&sent, allowed, &chosen.history));
-        let columns = is_listed.then_some(sent);
-        let publication = usize::from(!(info.has_identity && has_old_rows(rule)));
-        let wanted = WantedMember { publication, columns, filter };
-        if is_listed && publication == 0 {
+        }));
+        // While a relay of release 1516d68 is connected, the publication keeps its column lists.
+        // Otherwise that relay would read the table again.
+        let needs_list = rule.apply_on == ApplyOn::Server
+            || (selection.has_former_relay && has_list)
+            || !withheld.is_empty();
+        let can_list = self.can_list_columns(&info, version);
+        let is_listed = can_list && needs_list && sent.len() < info.columns.len();
+        let publishable = sent.iter().filter(|column| can_publish(&column.generated, version));
+        let sent: BTreeSet<i16> = publishable.map(|column| column.number).collect();
+        let wanted = WantedMember {
+            publication: if info.has_identity && has_old_rows(rule) { 0 } else { 1 },
+            columns: is_listed.then(|| sent.clone()),
+            filter: choose_server_filter(rule, selection, has_filter),
+        };
+        if is_listed && wanted.publication == 0 {
             info.partial_publication.get_or_insert_with(|| self.config.publication.clone());
         }
-        let is_in_wanted = matches!(present, [one] if one.publication == publication);
-        let is_changed =
-            !is_in_wanted || has_list != is_listed || has_filter != wanted.filter.is_some();
+
+        // 2. Refuse a table that can't be published in that way.
         let keys =
             KeyAdvice::new(&info, rule, (self.config, &selection.edition, version), partitions);
-        let problem = find_problem(&info, rule, version, &keys)
-            .or_else(|| if can_list { None } else { withheld_note.clone() })
-            .or_else(|| (is_changed && !chosen.is_owned).then(|| describe_owner(&info)));
-        if let Some(problem) = problem {
+        if let Some(problem) = find_problem(&info, rule, version, &keys) {
             return Err(problem);
         }
+        if !can_list && let Some(problem) = withheld_note {
+            return Err(problem);
+        }
+        let is_unchanged = matches!(present, [one] if one.publication == wanted.publication)
+            && has_list == is_listed
+            && has_filter == wanted.filter.is_some();
+        if !is_unchanged && !chosen.is_owned {
+            return Err(describe_owner(&info));
+        }
+
+        // 3. Say what limits the table has.
         let mut notes = self.list_all_notes(&info, rule, version, &keys);
         notes.extend(withheld_note.map(|text| codes::TABLES_SKIPPED.notice(text)));
-        if is_on_server {
+        if rule.apply_on == ApplyOn::Server {
             notes.extend(wanted.describe_widened(present).map(Notice::from));
         }
         notes.extend(describe_server_form(&wanted, rule, selection, (has_list, has_filter)));
-        let present = match present {
-            [one] if !is_narrowed => Some(one.publication),
-            _ => None,
-        };
+        let present = find_sufficient_publication(present, &sent, &wanted, &chosen, selection);
         Ok(MatchedTable { key: keys.key, info, chosen, wanted, notes, present })
+    }
+
+    /// Returns whether a publication can have a column list for the table. The server refuses
+    /// updates of a table that has both a column list and a full replica identity.
+    fn can_list_columns(&self, info: &TableInfo, version: i32) -> bool {
+        let is_sent_by_partition =
+            info.is_partitioned && self.config.partition_name == PartitionName::Leaf;
+        version >= 150_000 && !info.is_full && !is_sent_by_partition
     }
 
     fn list_all_notes(
@@ -120,6 +122,36 @@ impl RuleContext<'_> {
         }
         notes
     }
+}
+
+/// Returns the row filter that the publication should have. `has_filter` says whether it has one.
+fn choose_server_filter(
+    rule: &TableConfig,
+    selection: &Selection,
+    has_filter: bool,
+) -> Option<String> {
+    // A relay of release 1516d68 applies no filter itself, so it would send excluded rows. Once a
+    // filter has moved to the relay, that release can never read this source again. So with
+    // `edition = 1` the filter stays on the server until the owner changes the edition.
+    let serves_former_relays = selection.has_former_relay
+        || (selection.edition.is_first() && selection.version >= 150_000);
+    let stays = serves_former_relays && (has_filter || !selection.is_closed_to_former_relays());
+    if rule.apply_on == ApplyOn::Server || stays { rule.filter.clone() } else { None }
+}
+
+/// Returns `MatchedTable::present`. `sent` has the numbers of the columns that the rule sends.
+fn find_sufficient_publication(
+    present: &[PresentMember],
+    sent: &BTreeSet<i16>,
+    wanted: &WantedMember,
+    chosen: &ChosenTable,
+    selection: &Selection,
+) -> Option<usize> {
+    let [member] = present else { return None };
+    // After the filters have moved to the relay, a row filter that is not wanted is a leftover.
+    let can_have_filter = wanted.filter.is_some() || !selection.is_closed_to_former_relays();
+    let filter = if can_have_filter { chosen.rule.filter.as_ref() } else { None };
+    (!member.is_narrower(sent, filter, &chosen.history)).then_some(member.publication)
 }
 
 pub(super) fn describe_withheld(column: &str) -> String {
@@ -145,12 +177,15 @@ fn describe_server_form(
     selection: &Selection,
     had: (bool, bool),
 ) -> Option<Notice> {
-    let has = (wanted.columns.is_some(), wanted.filter.is_some());
-    let step = if has == (false, false) {
-        (had != has).then_some("run postrider init to apply the settings in the relay instead")?
+    let wants_either = wanted.columns.is_some() || wanted.filter.is_some();
+    if !wants_either && had == (false, false) {
+        return None;
+    }
+    let step = if !wants_either {
+        "run postrider init to apply the settings in the relay instead"
     } else if rule.apply_on == ApplyOn::Server {
         "after you add a column, run postrider init. With apply_on = \"relay\" none of this applies"
-    } else if has.1 && selection.edition.is_first() {
+    } else if wanted.filter.is_some() && selection.edition.is_first() {
         "the filter stays in edition 1; set edition = 2 and run postrider init to apply it in the \
          relay, after which release 1516d68 can no longer read this source"
     } else if selection.has_former_relay {
@@ -166,6 +201,7 @@ fn describe_server_form(
     )))
 }
 
+/// Returns why the table can't be published under the rule, with the remedy.
 fn find_problem(
     info: &TableInfo,
     rule: &TableConfig,

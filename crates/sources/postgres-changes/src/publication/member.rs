@@ -211,35 +211,39 @@ impl Transition<'_> {
         let table = info.quote_name();
         let id = format!("{}::regclass", quote_literal(&table));
         let publication = &publications[wanted.publication];
-        let mut change = remove(info.id, present, &publications);
-        let same = match present {
+        let has_filter = wanted.filter.is_some();
+        // The present listing, if it is in the right publication and lacks no row that is sent.
+        let complete = match present {
             [one] if one.publication == wanted.publication => {
                 self.has_same_rows(connections, one).await?.then_some(one)
             }
             _ => None,
         };
+        let kept =
+            complete.filter(|one| one.columns == wanted.columns && one.has_filter == has_filter);
         let mut record = MemberRecord { filter: wanted.filter.clone(), ..MemberRecord::default() };
-        let is_kept = same.is_some_and(|one| {
-            one.columns == wanted.columns && one.has_filter == wanted.filter.is_some()
-        });
-        let needs_record = if is_kept {
-            change.statements.clear();
-            wanted.filter.is_some() && !same.is_some_and(|one| self.is_filter_recorded(one))
+        let mut statements = Vec::new();
+        if let Some(kept) = kept {
+            if has_filter && !self.is_filter_recorded(kept) {
+                statements.push(record.format(names, &id, publication));
+            }
         } else {
+            statements = remove(info.id, present, &publications).statements;
             let member = self.format_member(&table);
             let name = quote_identifier(publication);
-            change.statements.push(format!("ALTER PUBLICATION {name} ADD TABLE ONLY {member}"));
-            record.replaces = same.filter(|one| self.has_same_columns(one)).map(|m| m.row.clone());
-            record != MemberRecord::default()
-        };
-        if needs_record {
-            change.statements.push(record.format(names, &id, publication));
+            statements.push(format!("ALTER PUBLICATION {name} ADD TABLE ONLY {member}"));
+            // If the former listing lacked nothing, the record spares the sinks a snapshot.
+            let equivalent = complete.filter(|one| self.has_same_columns(one));
+            record.replaces = equivalent.map(|one| one.row.clone());
+            if has_filter || record.replaces.is_some() {
+                statements.push(record.format(names, &id, publication));
+            }
         }
         if history.has_new_parent {
-            change.statements.push(history.format_parents(names, &id));
+            statements.push(history.format_parents(names, &id));
         }
-        let has_filter = wanted.filter.is_some();
-        Ok(TableChange { table, is_added: !is_kept, has_filter, ..change })
+        let is_added = kept.is_none();
+        Ok(TableChange { id: info.id, table, statements, is_added, has_filter, guard: None })
     }
 
     fn format_member(self, table: &str) -> String {
@@ -266,6 +270,7 @@ impl Transition<'_> {
         member.columns.as_ref().is_none_or(|had| wanted.all(|one| had.contains(&one.number)))
     }
 
+    /// Returns whether `init` has recorded that the listing `member` has the rule's filter.
     fn is_filter_recorded(self, member: &PresentMember) -> bool {
         self.history.member.as_ref().is_some_and(|record| {
             record.row.as_ref() == Some(&member.row)

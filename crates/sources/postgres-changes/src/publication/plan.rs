@@ -90,6 +90,9 @@ impl RuleContext<'_> {
             let transition = Transition { info, rule, history, present, wanted, version };
             let mut change = transition.plan(self).await?;
             if rule.filter.is_some() && wanted.filter.is_none() {
+                // Only the relay applies this filter, so relays of release 1516d68 are locked out.
+                // One that is connected already would send the excluded rows, so the guard makes
+                // the change fail then.
                 is_closed = true;
                 let is_exposed = !was_closed || present.iter().any(|one| one.has_filter);
                 let needs_guard = is_exposed && change.is_added && can_have_readers;
@@ -99,23 +102,31 @@ impl RuleContext<'_> {
                 changes.push(change);
             }
         }
-        let suffix = if is_closed { COMMENT_SUFFIX } else { "" };
-        let comment = quote_literal(&(format_comment(self.names) + suffix));
         let publication = self.config.publication.clone();
         let mut script = Script { publication, comments: Vec::new(), setup: Vec::new(), changes };
-        for (index, (name, found)) in publications.iter().zip(&selection.publications).enumerate() {
+        self.plan_publications(selection, is_closed, &mut script);
+        Ok(script)
+    }
+
+    /// Adds the statements that create the two publications, or correct their options. With
+    /// `is_closed`, their comments lock out the relays of release 1516d68.
+    fn plan_publications(&self, selection: &Selection, is_closed: bool, script: &mut Script) {
+        let suffix = if is_closed { COMMENT_SUFFIX } else { "" };
+        let comment = quote_literal(&(format_comment(self.names) + suffix));
+        let names = self.config.list_publications();
+        let operations = ["insert, update, delete, truncate", "insert, truncate"];
+        for ((name, operations), found) in names.iter().zip(operations).zip(&selection.publications)
+        {
             let name = quote_identifier(name);
             let options = format!(
-                "publish = '{}', publish_via_partition_root = {}{}",
-                ["insert, update, delete, truncate", "insert, truncate"][index],
+                "publish = '{operations}', publish_via_partition_root = {}{}",
                 self.config.partition_name == PartitionName::Root,
                 if found.version >= 180_000 { ", publish_generated_columns = stored" } else { "" }
             );
             let comment = format!("COMMENT ON PUBLICATION {name} IS {comment}");
             if !found.exists {
-                script
-                    .setup
-                    .extend([format!("CREATE PUBLICATION {name} WITH ({options})"), comment]);
+                script.setup.push(format!("CREATE PUBLICATION {name} WITH ({options})"));
+                script.setup.push(comment);
                 continue;
             }
             if is_closed && !found.is_closed_to_former_relays {
@@ -125,7 +136,6 @@ impl RuleContext<'_> {
                 script.setup.push(format!("ALTER PUBLICATION {name} SET ({options})"));
             }
         }
-        Ok(script)
     }
 
     /// Returns what `init` runs. The `[[source.table]]` rules are stored no later than any table is

@@ -124,6 +124,8 @@ impl Script {
         format!("SET LOCAL postrider.publication = {}", quote_literal(&self.publication))
     }
 
+    /// Runs `setup` and `changes` in one transaction. `wait` is the statement that limits how long
+    /// it waits for a lock.
     async fn commit(
         &self,
         connections: &Connections,
@@ -157,10 +159,12 @@ impl Script {
         let mut setup = &self.setup[..];
         let mut locked = Vec::new();
         for batch in self.changes.chunks(TABLES_PER_TRANSACTION) {
+            // The setup commits with the first batch, so that a small `init` is one transaction.
             let setup = std::mem::take(&mut setup);
             if is_done(self.commit(connections, SHORT_WAIT, setup, batch).await)? {
                 continue;
             }
+            // One of the tables is locked, so each is tried alone.
             self.commit(connections, LONG_WAIT, setup, &[]).await?;
             for one in batch.chunks(1) {
                 if !is_done(self.commit(connections, SHORT_WAIT, &[], one).await)? {
@@ -168,6 +172,7 @@ impl Script {
                 }
             }
         }
+        // The setup is still left if there was no batch.
         self.commit(connections, LONG_WAIT, setup, &[]).await?;
         for change in locked {
             let one = std::slice::from_ref(change);
@@ -196,6 +201,7 @@ impl Script {
     }
 }
 
+/// Returns `false` if a transaction has failed only because it did not get a lock in time.
 fn is_done(result: Result<()>) -> Result<bool> {
     match result {
         Err(error) if is_lock_timeout(&error) => Ok(false),

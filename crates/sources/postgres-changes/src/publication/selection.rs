@@ -160,61 +160,95 @@ pub(crate) async fn choose(
     let mut histories = history::read(connections, stored, &ids).await?;
     let (partitions, tables): (Vec<_>, Vec<_>) =
         candidates.iter().partition(|one| one.root.is_some());
-    let exact = || rules.0.iter().filter(|rule| !rule.is_pattern()).map(|rule| &rule.name);
-    let missing = exact().filter(|name| !tables.iter().any(|one| one.name == **name));
-    let mut uncaptured: Vec<_> = missing.map(|name| UncapturedTable::missing(name)).collect();
+    let mut uncaptured = Vec::new();
+    for rule in rules.0.iter().filter(|rule| !rule.is_pattern()) {
+        if tables.iter().all(|table| table.name != rule.name) {
+            uncaptured.push(UncapturedTable::missing(&rule.name));
+        }
+    }
     let mut chosen = HashMap::new();
     for table in &tables {
         let history = histories.remove(&table.id).unwrap_or_default();
-        let find = |is_first| find_entry(rules, &[&table.name], &history.parents, is_first);
-        let own = find(edition.is_first());
-        let is_held_back = own.is_none();
-        let Some(rule) = own.or_else(|| find(false)) else { continue };
-        let is_exact = exact().any(|name| *name == table.name);
-        let is_excluded = is_excluded(exclude, &[&table.name], &history);
-        let former = find_former_exclusion((rules, exclude), &[&table.name], &history.past.names);
-        let problem = match &*table.kind {
-            _ if is_excluded => "`exclude` matches its parent; remove the entry or that pattern",
-            _ if let Some(former) = former => &format!(
-                "it was excluded as {former:?}; to send it, add a [[source.table]] with its \
-                 exact name"
-            ),
-            _ if is_held_back => {
-                "it inherits from a captured table, but in edition 1 it needs a [[source.table]] \
-                 of its own; add one, or set edition = 2 to send all such tables"
-            }
-            "v" => "it is a view, which has no rows of its own; capture the tables that it reads",
-            "m" => "the server publishes no materialized view; capture the tables that it reads",
-            "f" => "it is a foreign table, whose rows are elsewhere; capture them there",
-            _ => {
-                let can_publish = table.can_publish;
-                let is_owned = can_publish || table.can_owner_publish;
-                let rule =
-                    keep_protection(rule, rules, &[&table.name], &history.past.names).into_owned();
-                let one = ChosenTable { rule, is_exact, history, can_publish, is_owned };
-                chosen.insert(table.id, one);
-                continue;
-            }
-        };
-        if is_exact || !is_excluded && table.kind != "v" {
-            uncaptured.push(UncapturedTable::unsupported(&table.name, is_exact, problem));
+        match judge_table(table, history, (rules, exclude), edition) {
+            Choice::Chosen(one) => drop(chosen.insert(table.id, *one)),
+            Choice::Uncaptured(one) => uncaptured.push(one),
+            Choice::Ignored => {}
         }
     }
     for partition in partitions {
         let history = histories.remove(&partition.id).unwrap_or_default();
-        let is_excluded = is_excluded(exclude, &[&partition.name], &history);
-        let is_withdrawn = is_excluded && config.partition_name == PartitionName::Root;
         let root = tables.iter().find(|one| Some(one.id) == partition.root);
         let Some(root) = root else { continue };
-        if let Some(withdrawn) = is_withdrawn.then(|| chosen.remove(&root.id)).flatten() {
+        if !is_excluded(exclude, &[&partition.name], &history) {
+            uncaptured.extend(check_partition(partition, root, rules));
+        } else if config.partition_name == PartitionName::Root
+            && let Some(withdrawn) = chosen.remove(&root.id)
+        {
+            // The excluded partition's rows would be sent under its root's name.
             let problem = describe_excluded_partition(&partition.name);
             uncaptured.push(UncapturedTable::unsupported(&root.name, withdrawn.is_exact, &problem));
-        } else if !is_excluded {
-            uncaptured.extend(check_partition(partition, root, rules));
         }
     }
     uncaptured.extend(remove_collisions(&mut chosen, tables, config, edition));
     Ok((chosen, uncaptured))
+}
+
+/// What becomes of a table that is no partition.
+enum Choice {
+    Chosen(Box<ChosenTable>),
+    Uncaptured(UncapturedTable),
+    /// No rule asks for the table, so nothing is reported.
+    Ignored,
+}
+
+fn judge_table(
+    table: &Candidate,
+    history: TableHistory,
+    (rules, exclude): (&TableConfigs, &[String]),
+    edition: &Edition,
+) -> Choice {
+    let names = [table.name.as_str()];
+    let own = find_entry(rules, &names, &history.parents, edition.is_first());
+    let needs_later_edition = own.is_none();
+    let Some(rule) = own.or_else(|| find_entry(rules, &names, &history.parents, false)) else {
+        return Choice::Ignored;
+    };
+    let is_exact = rules.0.iter().any(|rule| !rule.is_pattern() && rule.name == table.name);
+    let is_excluded = is_excluded(exclude, &names, &history);
+    // A pattern is not meant for excluded tables, nor for views.
+    if !is_exact && (is_excluded || table.kind == "v") {
+        return Choice::Ignored;
+    }
+    let former = find_former_exclusion((rules, exclude), &names, &history.past.names);
+    let problem = if is_excluded {
+        "`exclude` matches its parent; remove the entry or that pattern"
+    } else if let Some(former) = former {
+        &format!(
+            "it was excluded as {former:?}; to send it, add a [[source.table]] with its exact name"
+        )
+    } else if needs_later_edition {
+        "it inherits from a captured table, but in edition 1 it needs a [[source.table]] of its \
+         own; add one, or set edition = 2 to send all such tables"
+    } else if let Some(problem) = describe_unsupported_kind(&table.kind) {
+        problem
+    } else {
+        let rule = keep_protection(rule, rules, &names, &history.past.names).into_owned();
+        let can_publish = table.can_publish;
+        let is_owned = can_publish || table.can_owner_publish;
+        let chosen = ChosenTable { rule, is_exact, history, can_publish, is_owned };
+        return Choice::Chosen(Box::new(chosen));
+    };
+    Choice::Uncaptured(UncapturedTable::unsupported(&table.name, is_exact, problem))
+}
+
+/// Returns why a relation with this letter in `pg_class.relkind` can't be published.
+fn describe_unsupported_kind(kind: &str) -> Option<&'static str> {
+    Some(match kind {
+        "v" => "it is a view, which has no rows of its own; capture the tables that it reads",
+        "m" => "the server publishes no materialized view; capture the tables that it reads",
+        "f" => "it is a foreign table, whose rows are elsewhere; capture them there",
+        _ => return None,
+    })
 }
 
 /// Removes each table that would get another table's topic by accident, as when `a b` and `a_b`
