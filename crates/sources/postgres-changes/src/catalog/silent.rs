@@ -58,6 +58,7 @@ impl Comparison<'_> {
             || list(self.old) != list(self.new)
     }
 
+    /// Returns the silent changes of the columns, and then those of the partitions.
     pub(crate) fn list_changes(&self) -> Vec<SilentChange> {
         let columns = self.new.columns.iter().filter(|(_, column)| self.is_sent(column));
         let mut changes: Vec<_> = columns
@@ -65,20 +66,19 @@ impl Comparison<'_> {
             .collect();
         // A rewrite of a column replaces all files.
         let are_files_explained = !changes.is_empty();
-        let mut add = |names: Vec<&str>, what: &str, kind| {
-            let cause = match names[..] {
-                [] => return,
-                [name] => format!("partition {name} was {what}"),
-                [name, ..] => format!("{} partitions were {what}, such as {name}", names.len()),
-            };
-            changes.push(SilentChange { cause, kind, alters_key: false });
-        };
-        add(self.list_attached(), "attached", SilentKind::Other);
+        changes.extend(describe_partitions(&self.list_attached(), "attached", SilentKind::Other));
         let gone = self.old.files.iter().filter(|(id, _)| !self.new.files.contains_key(id));
-        add(gone.map(|(_, file)| &*file.name).collect(), "detached or dropped", SilentKind::Other);
+        let gone = Vec::from_iter(gone.map(|(_, file)| &*file.name));
+        changes.extend(describe_partitions(&gone, "detached or dropped", SilentKind::Other));
+        // A truncate of the whole table replaces all files too, and the log has an event for it.
         let kind = if self.has_only_new_files() { SilentKind::AllFiles } else { SilentKind::Other };
-        if !are_files_explained && (kind == SilentKind::Other || !self.was_truncated) {
-            add(self.list_emptied(), "truncated or rewritten", kind);
+        let is_logged_truncate = kind == SilentKind::AllFiles && self.was_truncated;
+        if !are_files_explained && !is_logged_truncate {
+            changes.extend(describe_partitions(
+                &self.list_emptied(),
+                "truncated or rewritten",
+                kind,
+            ));
         }
         changes
     }
@@ -87,7 +87,7 @@ impl Comparison<'_> {
         !self.unsent.contains(&column.name)
     }
 
-    fn is(&self, id: u32, content: Content) -> bool {
+    fn has_content(&self, id: u32, content: Content) -> bool {
         self.contents.get(&id) == Some(&content)
     }
 
@@ -101,8 +101,9 @@ impl Comparison<'_> {
     /// last catalog poll. `VACUUM FULL` and `CLUSTER` make a new file too, but keep the rows as
     /// they are.
     fn list_replaced(&self) -> impl Iterator<Item = (u32, &FileMetadata, &FileMetadata)> {
-        self.list_kept()
-            .filter(|(id, old, new)| old.node != new.node && !self.is(*id, Content::OldRow))
+        self.list_kept().filter(|(id, old, new)| {
+            old.node != new.node && !self.has_content(*id, Content::OldRow)
+        })
     }
 
     fn are_all_replaced(&self) -> bool {
@@ -110,15 +111,21 @@ impl Comparison<'_> {
         count > 0 && count == self.list_kept().count()
     }
 
+    /// Returns whether one transaction has given every partition a new file.
     fn has_only_new_files(&self) -> bool {
         let first = self.list_kept().next().map(|(.., new)| new.version);
         self.list_kept().all(|(_, old, new)| old.node != new.node && Some(new.version) == first)
     }
 
+    /// Returns the partitions that may have brought rows with them: those that were detached and
+    /// attached again, and new ones that began as tables of their own and may have rows.
     fn list_attached(&self) -> Vec<&str> {
         let attached = self.new.files.iter().filter(|(id, new)| match self.old.files.get(id) {
             Some(old) => old.attached_by.zip(new.attached_by).is_some_and(|(old, new)| old != new),
-            None => !new.began_as_partition && (new.node == 0 || !self.is(**id, Content::Empty)),
+            None => {
+                !new.began_as_partition
+                    && (new.node == 0 || !self.has_content(**id, Content::Empty))
+            }
         });
         attached.map(|(_, file)| &*file.name).collect()
     }
@@ -131,6 +138,7 @@ impl Comparison<'_> {
         emptied.map(|(.., new)| &*new.name).collect()
     }
 
+    /// Compares a column with the column of the same number at the last poll, if there was one.
     fn compare_column(
         &self,
         old: Option<&ColumnMetadata>,
@@ -142,7 +150,7 @@ impl Comparison<'_> {
         // An empty table has no value that could have changed. A changed key column is still
         // reported: a row that was deleted under its new key remains in the consumer's copy of the
         // table under its old key.
-        if !alters_key && files.all(|(id, _)| self.is(*id, Content::Empty)) {
+        if !alters_key && files.all(|(id, _)| self.has_content(*id, Content::Empty)) {
             return None;
         }
         let is_same = |one: &ColumnMetadata| one.name == *name;
@@ -163,22 +171,38 @@ impl Comparison<'_> {
                 alters_key,
             });
         };
-        // If its time zone is UTC, the server converts between these two types without a rewrite.
-        let is_time = |id| id == Type::TIMESTAMP.oid() || id == Type::TIMESTAMPTZ.oid();
-        let is_converted = old.type_id != new.type_id && is_time(old.type_id);
-        let is_rewritten = old.version != new.version && self.are_all_replaced();
-        let cause = if is_rewritten || is_converted && is_time(new.type_id) {
-            format!("column {name:?} was rewritten")
-        } else {
-            let pair = |id| self.old.types.get(id).zip(self.new.types.get(id));
-            let mut types = new.types.iter().filter_map(pair);
-            let change = types.find_map(|(old, new)| compare_type(old, new))?;
-            format!("{change}, which column {name:?} uses")
-        };
+        let cause = self.find_alteration(old, new)?;
         let has_other_type = (old.type_id, old.modifier) != (new.type_id, new.modifier);
         let kind = if has_other_type { SilentKind::Column } else { SilentKind::Other };
         Some(SilentChange { cause, kind, alters_key })
     }
+
+    /// Describes what has altered the values of a column that the table had at both polls.
+    fn find_alteration(&self, old: &ColumnMetadata, new: &ColumnMetadata) -> Option<String> {
+        let name = &new.name;
+        let is_rewritten = old.version != new.version && self.are_all_replaced();
+        // If its time zone is UTC, the server converts between these two types without a rewrite.
+        let is_time = |id| id == Type::TIMESTAMP.oid() || id == Type::TIMESTAMPTZ.oid();
+        let is_converted =
+            old.type_id != new.type_id && is_time(old.type_id) && is_time(new.type_id);
+        if is_rewritten || is_converted {
+            return Some(format!("column {name:?} was rewritten"));
+        }
+        let pair = |id| self.old.types.get(id).zip(self.new.types.get(id));
+        let mut types = new.types.iter().filter_map(pair);
+        let change = types.find_map(|(old, new)| compare_type(old, new))?;
+        Some(format!("{change}, which column {name:?} uses"))
+    }
+}
+
+/// Describes what has happened to these partitions, if there are any.
+fn describe_partitions(names: &[&str], what: &str, kind: SilentKind) -> Option<SilentChange> {
+    let cause = match names {
+        [] => return None,
+        [name] => format!("partition {name} was {what}"),
+        [name, ..] => format!("{} partitions were {what}, such as {name}", names.len()),
+    };
+    Some(SilentChange { cause, kind, alters_key: false })
 }
 
 /// Describes a change of a type that alters stored values. The text names no enum label, because a

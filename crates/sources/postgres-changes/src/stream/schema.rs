@@ -33,6 +33,7 @@ impl Stream<'_> {
         if old.as_ref() == Some(new) {
             return Ok(());
         }
+        // Two schemas can differ only in what the relay notes for itself, which is no change.
         let changed = old.as_ref().filter(|old| !old.is_like(new));
         let has_event = self.shared.config.table_events && (old.is_none() || changed.is_some());
         // After a new name or key, a row's events have another key, so only a barrier keeps their
@@ -43,30 +44,11 @@ impl Stream<'_> {
         } else if has_event && changed.is_some() {
             self.pages.wait_at_barrier().await?;
         }
+        // A waiting chunk was read under the former schema.
         self.snapshots.discard_chunk(id);
         self.relations.set_schema_sent(id, false);
-        let state = self.tables.state_mut(id);
-        state.schema = Some(new.clone());
-        if state.first_name.is_empty() {
-            state.first_name.clone_from(&new.name);
-        }
+        self.record_schema(table, changed, stamp)?;
         log_schema(self.pages.consumer().as_str(), old.as_ref(), new);
-        if let Some(old) = changed {
-            let config = &self.shared.config;
-            let mut is_stale = config.snapshot_on_schema_change;
-            if !old.has_same_key(new) {
-                state.key_since = Some(stamp.position.encode()?);
-                is_stale |= state.forget_keys();
-                let needs_rows = table.rule.find_deletes || old.key.is_empty();
-                is_stale |= needs_rows && config.snapshot != SnapshotMode::Never;
-            }
-            if is_stale {
-                self.snapshots.restart(id, state, false);
-                // Poll now. The catalog shows this change too, and a poll after the snapshot would
-                // cause a second snapshot.
-                self.poll_at = Instant::now();
-            }
-        }
         self.save(id);
         if has_event {
             let old_name = changed.map(|old| &*old.name).filter(|name| *name != new.name);
@@ -78,6 +60,39 @@ impl Stream<'_> {
                 Some(_) => self.pages.wait_for_table(new).await?,
                 None => self.pages.wait_at_barrier().await?,
             }
+        }
+        Ok(())
+    }
+
+    /// Writes the schema into the table's state. `changed` is the former schema, if a consumer can
+    /// see a difference. The table is then read again if the settings or a new key need that.
+    fn record_schema(
+        &mut self,
+        table: &Table,
+        changed: Option<&TableSchema>,
+        stamp: EventStamp<'_>,
+    ) -> Result<()> {
+        let state = self.tables.state_mut(table.id);
+        state.schema = Some(table.schema.clone());
+        if state.first_name.is_empty() {
+            state.first_name.clone_from(&table.schema.name);
+        }
+        let Some(old) = changed else { return Ok(()) };
+        let config = &self.shared.config;
+        let mut needs_snapshot = config.snapshot_on_schema_change;
+        if !old.has_same_key(&table.schema) {
+            state.key_since = Some(stamp.position.encode()?);
+            // The rows that waited to be read again can't be found by their former keys.
+            needs_snapshot |= state.forget_keys();
+            // The list of `find_deletes`, or a consumer that had no key, needs every row's new key.
+            let needs_rows = table.rule.find_deletes || old.key.is_empty();
+            needs_snapshot |= needs_rows && config.snapshot != SnapshotMode::Never;
+        }
+        if needs_snapshot {
+            self.snapshots.restart(table.id, state, false);
+            // Poll now. The catalog shows this change too, and a poll after the snapshot would
+            // cause a second snapshot.
+            self.poll_at = Instant::now();
         }
         Ok(())
     }

@@ -1,5 +1,10 @@
 //! Merges snapshots into the stream, one chunk at a time (docs/design/postgres-changes.md).
 //!
+//! A chunk is read between two transactions (`advance_snapshots`), and then waits until the stream
+//! has passed its watermark. Meanwhile a change that it did not see takes its row out
+//! (`remove_from_chunk`). Then the remaining rows are sent (`send_chunk`), after `begin_job` for a
+//! snapshot's first chunk, and before `end_job` for its last.
+//!
 //! Invariant: a chunk's row comes after every change of its key that the chunk saw, and before
 //! every change that it did not see.
 
@@ -154,26 +159,10 @@ impl Stream<'_> {
             return self.start_sending(chunk, origin).await;
         }
         for (key, row) in chunk.rows.iter() {
-            let mut position = self.find_next_position();
-            let mut change =
-                RowChange { key: table.has_key().then_some(key), ..RowChange::default() };
-            let op = if chunk.snapshot.is_some() {
-                change.after = Some(row);
-                if table.rule.find_deletes && table.has_key() {
-                    self.pages.keys.add(table.id, key, position);
-                }
-                Op::Read
+            if chunk.snapshot.is_some() {
+                self.push_read(table, key, row, &origin)?;
             } else {
-                change.before = Some(key);
-                self.pages.keys.remove(table.id, key, position);
-                Op::Delete
-            };
-            let stamp = EventStamp { origin: &origin, position, order: None };
-            self.pages.push(self.encoder.encode_row(table, op, change, stamp)?, position);
-            if op == Op::Delete && self.encoder.has_tombstones {
-                position.ordinal += 1;
-                let stamp = EventStamp { position, ..stamp };
-                self.pages.push(self.encoder.encode_tombstone(table, change, stamp)?, position);
+                self.push_delete(table, key, &origin)?;
             }
             if self.pages.is_full() {
                 self.pages.flush().await?;
@@ -182,6 +171,41 @@ impl Stream<'_> {
         let position = self.find_next_position();
         self.finish_chunk(&chunk, EventStamp { origin: &origin, position, order: None }).await?;
         self.pages.advance_to(position);
+        Ok(())
+    }
+
+    fn push_read(
+        &mut self,
+        table: &Table,
+        key: &[u8],
+        row: &[u8],
+        origin: &EventOrigin,
+    ) -> Result<()> {
+        let position = self.find_next_position();
+        if table.rule.find_deletes && table.has_key() {
+            self.pages.keys.add(table.id, key, position);
+        }
+        let key = table.has_key().then_some(key);
+        let change = RowChange { key, after: Some(row), ..RowChange::default() };
+        let stamp = EventStamp { origin, position, order: None };
+        self.pages.push(self.encoder.encode_row(table, Op::Read, change, stamp)?, position);
+        Ok(())
+    }
+
+    /// Sends the delete for a key that `find_deletes` has found to have no row any more.
+    fn push_delete(&mut self, table: &Table, key: &[u8], origin: &EventOrigin) -> Result<()> {
+        let mut position = self.find_next_position();
+        self.pages.keys.remove(table.id, key, position);
+        let before = Some(key);
+        let change =
+            RowChange { key: table.has_key().then_some(key), before, ..RowChange::default() };
+        let stamp = EventStamp { origin, position, order: None };
+        self.pages.push(self.encoder.encode_row(table, Op::Delete, change, stamp)?, position);
+        if self.encoder.has_tombstones {
+            position.ordinal += 1;
+            let stamp = EventStamp { position, ..stamp };
+            self.pages.push(self.encoder.encode_tombstone(table, change, stamp)?, position);
+        }
         Ok(())
     }
 
@@ -267,21 +291,32 @@ impl Stream<'_> {
         let table = &*chunk.table;
         let state = self.tables.state_mut(table.id);
         state.error = None;
-        let (next, job) = match (&chunk.effect, state.jobs.first_mut()) {
-            (ChunkEffect::Job(next), Some(job)) => (next, job),
+        match (&chunk.effect, state.jobs.first_mut()) {
+            (ChunkEffect::Job(next), Some(job)) => {
+                // A chunk without a database snapshot has deleted keys, which are not counted.
+                if chunk.snapshot.is_some() {
+                    job.rows += chunk.rows.count() as u64;
+                }
+                job.step = next.clone();
+                if *next == SnapshotStep::End {
+                    return self.end_job(table, stamp).await;
+                }
+            }
             (ChunkEffect::Reread(count), _) => {
                 state.reread.drain(..state.reread.len().min(*count));
-                self.save(table.id);
-                return Ok(());
             }
-            _ => return self.send_schema(table, stamp).await,
-        };
-        job.rows += chunk.snapshot.as_ref().map_or(0, |_| chunk.rows.count() as u64);
-        job.step = next.clone();
-        if *next != SnapshotStep::End {
-            self.save(table.id);
-            return Ok(());
+            (ChunkEffect::SendSchema, _) | (ChunkEffect::Job(_), None) => {
+                return self.send_schema(table, stamp).await;
+            }
         }
+        self.save(table.id);
+        Ok(())
+    }
+
+    /// Ends the table's current snapshot, which must exist.
+    async fn end_job(&mut self, table: &Table, stamp: EventStamp<'_>) -> Result<()> {
+        let state = self.tables.state_mut(table.id);
+        let job = state.jobs.remove(0);
         tracing::info!(
             event = "changes_snapshot_finished",
             sink = self.pages.consumer().as_str(),
@@ -290,6 +325,7 @@ impl Stream<'_> {
             "finished reading the snapshot"
         );
         let op = job.filter.is_none().then_some(Op::SnapshotEnd);
+        // Only a whole snapshot that began after the last silent change makes the copy right.
         if job.filter.is_none() && !job.is_outdated {
             state.stale.clear();
             let rule = &table.rule;
@@ -304,7 +340,6 @@ impl Stream<'_> {
                 );
             }
         }
-        state.jobs.remove(0);
         self.snapshots.reset_schedule(table.id);
         self.save_with_event(table, op, stamp).await
     }
