@@ -1,7 +1,24 @@
 //! Merges the log's messages and the snapshots' chunks of one session into one order of events.
 //!
-//! [`Stream`] decides the order of effects: here for frames, and in `changes`, `schema`, `poll`,
-//! `snapshots` and `scan` for the rest. The other modules have the types that own its state.
+//! [`Stream`] decides the order of effects. This file handles frames, and these modules the rest:
+//!
+//! | module | what it makes the stream do |
+//! |---|---|
+//! | `changes` | send the events of an insert, update, delete or truncate |
+//! | `schema` | record a table's schema, and send the events about whole tables |
+//! | `poll` | follow the catalog, for what the log does not announce |
+//! | `snapshots`, `scan` | merge a snapshot's rows into the changes |
+//!
+//! The other modules each own a part of its state, or do one job for it:
+//!
+//! | module | its job |
+//! |---|---|
+//! | `log`, `held` | how far the log has been received, and what a scan holds back of it |
+//! | `relations`, `old_rows` | the log's descriptions of tables and partitions |
+//! | `tracker`, `watch` | each table's stored state, and what one poll leaves for the next |
+//! | `builder` | applies the rules to a table, and checks the result |
+//! | `filter`, `rows` | judges a change's rows, and writes them as JSON |
+//! | `schedule`, `reading`, `sending` | chooses, reads and sends a snapshot's next chunk |
 
 mod builder;
 mod changes;
