@@ -20,8 +20,9 @@
 //! or in the snapshot, unless its column is gone. A snapshot leaves nothing out, because it reads
 //! the rows and the catalog together, so that every name is certain. `model.rs` tests both claims.
 //!
-//! The rule needs the table's catalog as of the change or later. A dropped table has none, so its
-//! last changes get a weaker rule (`dropped.rs`).
+//! The rule needs the table's catalog as of the change or later, so the stream first waits until
+//! the change's commit is visible. A dropped table has no catalog, so its last changes get a weaker
+//! rule (`dropped.rs`).
 
 mod dropped;
 mod messages;

@@ -42,7 +42,13 @@ impl Stream<'_> {
     /// Builds a `Table` from the log's `Relation` message, and keeps it for the table's next
     /// changes.
     async fn build_from_relation(&mut self, id: u32) -> Result<Option<Arc<Table>>> {
-        let end = self.log.check_visibility(self.shared.store.connections()).await?;
+        let connections = self.shared.store.connections();
+        if self.shared.is_strict() {
+            // A commit reaches the log before the catalog shows it. Until then, a column that this
+            // transaction has replaced would still look approved.
+            self.log.wait_until_open_visible(connections).await?;
+        }
+        let end = self.log.check_visibility(connections).await?;
         let current = self.shared.describe(&[id]).await?;
         let relation = self.relations.get(id)?;
         let at = self.log.transaction()?.commit;

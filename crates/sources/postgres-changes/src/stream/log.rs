@@ -26,7 +26,7 @@ const IDLE_BYTES: u64 = 1 << 20;
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// The microseconds from 1970 to 2000, which is the epoch of the server's timestamps.
 const SERVER_EPOCH_US: i64 = 946_684_800_000_000;
-/// How long a snapshot waits for the received transactions to become visible.
+/// How long the stream waits for received transactions to become visible.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_millis(500);
 const VISIBILITY_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The most keys that are remembered for one transaction. They take about 1 MiB.
@@ -240,11 +240,9 @@ impl LogState {
     /// Forgets the received transactions that new database snapshots see, and returns the LSN at
     /// which the log ends.
     pub(super) async fn check_visibility(&mut self, connections: &Connections) -> Result<Lsn> {
-        let sql = "SELECT pg_current_snapshot()::text, pg_current_wal_insert_lsn()::text";
-        let rows = connections.query("take a snapshot", sql, &[]).await?;
-        let snapshot = Snapshot::parse(only_row(&rows)?.cell(0)?)?;
+        let (snapshot, end) = take_snapshot(connections).await?;
         self.invisible.retain(|(xid, _)| !is_visible(&snapshot, *xid));
-        Lsn::parse(only_row(&rows)?.cell(1)?)
+        Ok(end)
     }
 
     /// Waits until new database snapshots see every received transaction. A chunk must see every
@@ -256,15 +254,42 @@ impl LogState {
             if self.invisible.is_empty() {
                 break;
             } else if Instant::now() >= deadline {
-                return Err(Error::transient(
-                    "a committed transaction is not visible yet; it may be waiting for a \
-                     synchronous standby",
-                ));
+                return Err(describe_invisible());
             }
             sleep(VISIBILITY_POLL_INTERVAL).await;
         }
         Ok(())
     }
+
+    /// Waits until new database snapshots see the open transaction, and with it any migration that
+    /// it has made.
+    pub(super) async fn wait_until_open_visible(&self, connections: &Connections) -> Result<()> {
+        let xid = self.transaction()?.xid;
+        let deadline = Instant::now() + VISIBILITY_TIMEOUT;
+        loop {
+            let (snapshot, _) = take_snapshot(connections).await?;
+            if is_visible(&snapshot, xid) {
+                return Ok(());
+            } else if Instant::now() >= deadline {
+                return Err(describe_invisible());
+            }
+            sleep(VISIBILITY_POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Returns a new database snapshot, and the LSN at which the log ends.
+async fn take_snapshot(connections: &Connections) -> Result<(Snapshot, Lsn)> {
+    let sql = "SELECT pg_current_snapshot()::text, pg_current_wal_insert_lsn()::text";
+    let rows = connections.query("take a snapshot", sql, &[]).await?;
+    let row = only_row(&rows)?;
+    Ok((Snapshot::parse(row.cell(0)?)?, Lsn::parse(row.cell(1)?)?))
+}
+
+fn describe_invisible() -> Error {
+    Error::transient(
+        "a committed transaction is not visible yet; it may be waiting for a synchronous standby",
+    )
 }
 
 fn hash_key(table: &Table, key: &[u8]) -> u64 {

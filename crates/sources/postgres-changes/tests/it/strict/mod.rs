@@ -2,6 +2,7 @@
 
 mod migrations;
 
+use postrider_servers::postgres::{Options, Version};
 use postrider_source_postgres_changes::*;
 
 use crate::support::*;
@@ -120,6 +121,35 @@ async fn an_untouched_column_arrives_while_unlisted_ones_come_and_go() {
     fixture.sql.run("INSERT INTO note VALUES (1, 'public', 'PRIVATE')").await;
     let event = consumer.take(1).await.remove(0);
     assert_eq!(event["after"], serde_json::json!({ "id": 1, "body": "public" }));
+}
+
+/// A commit that waits for a standby is in the log, and the catalog does not show it yet.
+#[tokio::test]
+async fn a_column_that_an_invisible_commit_has_replaced_is_not_sent() {
+    let options = Options::new(Version::V18).setting("synchronous_standby_names = 'absent'");
+    let fixture = Fixture::with(options.setting("synchronous_commit = local"), PERSON).await;
+    let mut consumer = fixture.start(configure_strictly()).await;
+    consumer.take(1).await;
+    consumer.finish_snapshots().await;
+    let writer = connect(&fixture.database.url()).await;
+    let write = writer.run(
+        "SET synchronous_commit = on; ALTER TABLE person DROP name, DROP password,
+            ADD name text DEFAULT 'PRIVATE', ADD password text;
+        UPDATE person SET id = 1",
+    );
+    let read = async {
+        let error = loop {
+            match consumer.read().await {
+                Ok(batch) => consumer.confirm(batch).await.unwrap(),
+                Err(error) => break error,
+            }
+            assert_eq!(consumer.entries.front().map(parse), None);
+        };
+        assert!(error.chain().contains("not visible yet"), "{error}");
+        let waiting = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+        fixture.sql.run(&format!("SELECT pg_cancel_backend(pid) {waiting}")).await;
+    };
+    tokio::join!(write, read);
 }
 
 #[tokio::test]
