@@ -1,8 +1,20 @@
 //! Reads and stores what is known of a published table beyond its name: its parents, how `init`
 //! published it, its former names, and the columns that a person approved for `strict`.
 //!
+//! A table has up to one row of each kind in `change_setup`:
+//!
+//! | kind | what it holds |
+//! |---|---|
+//! | `parents` | the names of the tables that it inherits from, or once did |
+//! | `member` | how `init` has published it ([`MemberRecord`]) |
+//! | `past` | the names under which it and its columns were protected ([`Past`]) |
+//! | `approved` | its approvals for `strict` ([`Approvals`]) |
+//! | `refused` | the unapproved columns at which a sink has waited ([`RefusedColumns`]) |
+//!
+//! Each row also has the table's name, and its database (`place`), to find it after a restore.
+//!
 //! Invariant: a parent is stored no later than its child is published, and is kept while a slot can
-//! hold a change of that child. These facts are stored as rows of `change_setup`.
+//! hold a change of that child.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -59,7 +71,7 @@ const RECORDS: &str = concat!(
 );
 
 /// Stores `g.state` as the `change_setup` row of kind `g.kind` for table `g.id`. It locks only that
-/// row.
+/// row. The caller puts the source of `g` between the two parts.
 const STORE: [&str; 2] = [
     concat!(
         "INSERT INTO {schema}.change_setup (outbox, kind, relation, state)
@@ -134,6 +146,7 @@ pub(crate) struct RefusedColumns {
     pub(crate) columns: BTreeSet<Column>,
 }
 
+/// A row of the kind `parents` or `member`.
 #[derive(Deserialize)]
 struct Record {
     parents: Option<BTreeSet<String>>,

@@ -10,7 +10,7 @@ use crate::edition::Edition;
 use crate::publication::key_advice::Partitions;
 use crate::publication::matched::{MatchedTable, describe_withheld};
 use crate::publication::member::{self, PresentMember};
-use crate::publication::selection::{self, UncapturedKind, UncapturedTable};
+use crate::publication::selection::{self, ChosenTable, UncapturedKind, UncapturedTable};
 use crate::publication::{PublicationInfo, former_relays, held_back, read_publications};
 use crate::shared::{RuleContext, SharedState};
 use crate::{codes, filter};
@@ -99,7 +99,7 @@ impl RuleContext<'_> {
             stored.is_some() && former_relays::is_connected(connections, names).await?;
         let present = member::list_present(connections, &config.list_publications()).await?;
         let edition = Edition::read(self).await?;
-        let (mut chosen, refused) = selection::choose(self, stored, &edition).await?;
+        let (chosen, refused) = selection::choose(self, stored, &edition).await?;
         let is_unwanted = |id: &u32| scope == Scope::All && !chosen.contains_key(id);
         let mut selection = Selection {
             matched: Vec::new(),
@@ -112,13 +112,25 @@ impl RuleContext<'_> {
             edition,
         };
         selection.unwanted.sort_unstable();
+        self.sort_chosen(chosen, scope, &mut selection).await?;
+        Ok(selection)
+    }
+
+    /// Adds each chosen table within `scope` to the selection, as matched or as refused.
+    async fn sort_chosen(
+        &self,
+        mut chosen: HashMap<u32, ChosenTable>,
+        scope: Scope,
+        selection: &mut Selection,
+    ) -> Result<()> {
+        let Self { connections, config, .. } = *self;
         let is_in_scope = |id: &u32| {
             scope == Scope::All || selection.list_present(*id).iter().all(PresentMember::is_limited)
         };
         let ids: Vec<u32> = chosen.keys().copied().filter(is_in_scope).collect();
         let tables = catalog::describe(connections, &ids, &config.list_publications()).await?;
         let partitions = Partitions::read(connections, &tables).await?;
-        let withheld = member::list_withheld_by_parents(connections, &chosen, &selection).await?;
+        let withheld = member::list_withheld_by_parents(connections, &chosen, selection).await?;
         for info in tables {
             let Some(chosen) = chosen.remove(&info.id) else { continue };
             let name = info.name();
@@ -126,8 +138,10 @@ impl RuleContext<'_> {
             let kind = UncapturedKind::of(&info);
             let mut member = match withheld.get(&info.id) {
                 Some(column) => Err(describe_withheld(column)),
-                None => self.choose_member(info, chosen, &selection, &partitions),
+                None => self.choose_member(info, chosen, selection, &partitions),
             };
+            // Checking a filter costs queries, so the frequent, incomplete comparison skips it for
+            // a table that is published as wanted.
             if let Ok(one) = &member
                 && (scope == Scope::All || one.present != Some(one.wanted.publication))
                 && let Some(text) =
@@ -142,7 +156,7 @@ impl RuleContext<'_> {
                 }
             }
         }
-        Ok(selection)
+        Ok(())
     }
 
     /// Compares all tables, and fails if one that a rule names exactly can't be captured.

@@ -36,10 +36,14 @@ impl SharedState {
         Ok(self.check_readers(stored))
     }
 
+    /// Compares the relay's rules with `stored`, and warns once if they differ. Each reader whose
+    /// rule is no longer allowed then drops its unsent events.
     fn check_readers(&self, stored: Option<Arc<StoredRules>>) -> RuleView {
         let own = self.rules();
         let readers = self.list_readers();
         let mut sync_state = lock(&self.sync_state);
+        // This runs for each batch of events, so the last comparison is reused if neither side is
+        // a new `Arc`.
         let address = |stored: &Option<Arc<StoredRules>>| stored.as_ref().map(Arc::as_ptr);
         let same = sync_state.view.take().filter(|view| {
             Arc::ptr_eq(&view.own, &own) && address(&view.stored) == address(&stored)
@@ -92,6 +96,7 @@ impl SharedState {
         let mut sync_state = lock(&self.sync_state);
         let mut own = lock(&self.rules);
         let former = std::mem::replace(&mut *lock(&self.exclude), exclude);
+        // Readers take a new `Arc` for new rules, and build all their tables again.
         if *own != tables || former != self.exclude() {
             *own = tables;
         }

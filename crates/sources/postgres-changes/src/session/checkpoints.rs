@@ -58,6 +58,9 @@ const ALLOW_SNAPSHOT: &str = concat!(
 /// It refuses a position of another cluster or timeline, or beyond the end of the log. It also
 /// refuses if the stored position is below `$11`, which was durable before. Each of these means
 /// that another copy of the database answers.
+///
+/// `$1` to `$4` are the lease, and the others are listed in [`advance`]. A position's first eight
+/// bytes identify its cluster, and those from the twelfth on give its order in the log.
 const ADVANCE: &str = concat!(
     "WITH ",
     fence!(),
@@ -172,17 +175,17 @@ pub(crate) async fn advance(
     let from = from.map(|from| from.encode()).transpose()?;
     let from = from.as_ref().map(Position::as_bytes);
     let own: [Param<'_>; 11] = [
-        (&consumer.as_str(), Type::TEXT),
-        (&position.as_bytes(), Type::BYTEA),
-        (&to_i64(tally.published), Type::INT8),
-        (&to.system.cast_signed(), Type::INT8),
-        (&to.timeline.cast_signed(), Type::INT4),
-        (&to.lsn.to_string(), Type::TEXT),
-        (&from, Type::BYTEA),
-        (&ids, Type::OID_ARRAY),
-        (&states, Type::TEXT_ARRAY),
-        (&requests, Type::UUID_ARRAY),
-        (&to_i64(filtered), Type::INT8),
+        (&consumer.as_str(), Type::TEXT),         // $5
+        (&position.as_bytes(), Type::BYTEA),      // $6
+        (&to_i64(tally.published), Type::INT8),   // $7
+        (&to.system.cast_signed(), Type::INT8),   // $8
+        (&to.timeline.cast_signed(), Type::INT4), // $9
+        (&to.lsn.to_string(), Type::TEXT),        // $10
+        (&from, Type::BYTEA),                     // $11
+        (&ids, Type::OID_ARRAY),                  // $12
+        (&states, Type::TEXT_ARRAY),              // $13
+        (&requests, Type::UUID_ARRAY),            // $14
+        (&to_i64(filtered), Type::INT8),          // $15
     ];
     let rows = store.query_under("move the checkpoint", lease, ADVANCE, &own).await?;
     if !only_row(&rows)?.cell::<bool>(1)? {

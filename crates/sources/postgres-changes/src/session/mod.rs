@@ -79,6 +79,7 @@ async fn await_answer<T>(answer: impl Future<Output = Result<T>>) -> Result<T> {
     timeout(ANSWER_TIMEOUT, answer).await.unwrap_or_else(late)
 }
 
+/// Connects, finds where the consumer continues, and reads from there. It ends only with an error.
 async fn read_session(output: &mut Output) -> Result<std::convert::Infallible> {
     let shared = Arc::clone(&output.shared);
     let connections = shared.store.connections();
@@ -101,26 +102,37 @@ async fn read_session(output: &mut Output) -> Result<std::convert::Infallible> {
     let mut stream =
         Stream::new(output, system, &start, stored, Arc::clone(&connection.ack_limit))?;
     connection.keep_alive(stream.begin(&start)).await?;
+    read_frames(&mut connection, &mut stream, &start).await
+}
+
+/// Feeds the slot's frames to the stream, in rounds, until an error ends the session.
+async fn read_frames(
+    connection: &mut ReplicationConnection,
+    stream: &mut Stream<'_>,
+    start: &SessionStart,
+) -> Result<std::convert::Infallible> {
     let mut pacer = ReadPacer::new(Instant::now());
     loop {
         let received = connection.walsender.received_bytes();
         let frame = connection.receive(stream.next_deadline(), &mut pacer).await;
         let mut frame = frame.map_err(|error| explain(&start.slot, error))?;
+        // Apply every frame that has arrived. A filter looks ahead, to judge many rows at once.
         let mut count = 0;
         while let Some(next) = frame {
             count += 1;
             while stream.filters.has_room()
-                && let Some(later) = connection.take_buffered(&start)?
+                && let Some(later) = connection.take_buffered(start)?
             {
                 stream.filters.ahead.push_back(later);
             }
             connection.keep_alive(stream.apply(next)).await?;
             frame = match stream.filters.ahead.pop_front() {
-                None => connection.take_buffered(&start)?,
+                None => connection.take_buffered(start)?,
                 later => later,
             };
         }
         connection.keep_alive(stream.catch_up()).await?;
+        // No frame is received while a scan holds the log back, because each would stay in memory.
         while stream.is_waiting_for_scan() {
             connection.keep_alive(sleep_until(stream.next_deadline()).map(Ok)).await?;
             connection.keep_alive(stream.catch_up()).await?;
@@ -219,6 +231,7 @@ impl ReplicationConnection {
         }
     }
 
+    /// Acknowledges the log up to the stored checkpoint, but not beyond `ack_limit`.
     async fn send_status(&mut self) -> Result<()> {
         if self.control.client.is_closed() {
             return Err(Error::transient("the server ended the connection"));

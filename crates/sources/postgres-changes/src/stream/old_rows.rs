@@ -83,13 +83,17 @@ impl PartitionIdentities {
             Message::Delete { relation, old, .. } => (*relation, Some(old)),
             _ => return None,
         };
+        // Before a partition's first change, the log describes its root and then the partition.
         let mut written = None;
         if let [.., root, partition] = &self.descriptions[..]
             && root.id == id
             && partition.id != id
         {
             let identities = self.roots.entry(id).or_default();
-            identities.retain(|_, ids| !(ids.remove(&partition.id) && ids.is_empty()));
+            identities.retain(|_, ids| {
+                ids.remove(&partition.id);
+                !ids.is_empty()
+            });
             identities.entry(Identity::new(root, partition)).or_default().insert(partition.id);
             written = Some((id, partition.clone()));
         }
@@ -97,6 +101,8 @@ impl PartitionIdentities {
         if let Some(old) = old
             && let Some(identities) = self.roots.get(&id)
         {
+            // The row is full only if some partition's identity is, and no index could have given
+            // exactly these values.
             old.is_full = identities.contains_key(&Identity::Full)
                 && !identities.keys().any(|identity| identity.is_index_of(old));
         }
