@@ -7,9 +7,15 @@
 //! Invariant: a column is ruled out only if the row has too few or too many values on one side of
 //! it. So a value's true column always fits.
 //!
-//! One case is outside that claim. If `init` has widened the publication's column list since the
-//! change, the row can lack columns that are counted here. Such a row has only the columns of the
-//! former list, which were approved.
+//! That claim needs a column to be in the log for all its life or never, because the catalog does
+//! not record when that changed. Two cases are outside it, and the manual names both:
+//!
+//! - If `init` has changed the publication's column list since the change, the row can lack columns
+//!   that are counted here. Such a row has only the columns of the former list, which were approved
+//!   then.
+//! - A generated column can enter or leave the log, as with `DROP EXPRESSION`. If a name also moves
+//!   between it and a private column before the sink has read the change, the private value can be
+//!   taken for the other column's.
 
 use std::ops::RangeInclusive;
 
