@@ -50,8 +50,8 @@ Exit codes:
   6    postrider run --once has left only dead letters, which need an operator
   7    postrider run --once has delivered the events, but left a duty undone,
        such as retention or capturing a new table
-  8    postrider config plan has found a sink that is renamed or gone, or that
-       another group runs
+  8    postrider config plan has found something to review, such as a sink
+       that is renamed or gone
   130  a second signal stopped the relay before it had drained
 
 Environment:
@@ -607,7 +607,8 @@ pub(crate) enum ConfigCommand {
     },
     /// Say what the file will do, by comparing it with the database; changes nothing
     #[command(after_help = "\
-The exit code is 8 if a sink is renamed or gone, or if another group runs it.
+The exit code is 8 if a sink would get events again, is renamed or gone, or if another group
+runs it.
 
 Example:
   postrider config plan --config new.toml")]

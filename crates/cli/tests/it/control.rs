@@ -236,7 +236,8 @@ fn a_reload_changes_adds_and_removes_sinks_and_a_broken_file_changes_nothing() {
     home.write("postrider.toml", [SQLITE, &sinks, QUIET].concat());
     let answer = home.postrider(&["reload"]).expect(0).out;
     assert!(answer.starts_with(&format!("{name}: reloaded: version ")), "{answer}");
-    assert!(answer.ends_with("; sink changed changed, sink added added, sink gone removed\n"));
+    assert!(answer.contains("; sink changed changed, sink added added, sink gone removed; "));
+    assert!(answer.contains("sink added is new, and will get 2 events"), "{answer}");
     home.append(&[("k", "Three")]);
     wait_for(&home, "new.jsonl", &["Three"]);
     wait_for(&home, "added.jsonl", &["One", "Two", "Three"]);

@@ -181,8 +181,9 @@ crate::codes! {
             => "give all relays the same file, then run postrider reload";
         Optional Problem RELAYS_DISAGREE "relays.disagree"
             "each event goes only to the destinations of the relay that holds its partition"
-            => "give all relays one file; a second service needs a group of its own in [relay], \
-                and sink names of its own";
+            => "a replay can send a receiver what it has missed; a second service needs a group \
+                of its own in [relay], and sink names of its own; otherwise give all relays one \
+                file, and run postrider reload";
         Optional Note RELAYS_RELOAD "relays.reload"
             "the running relays use a different configuration than the file that was checked"
             => "run postrider reload, and restart the relays if the command asks for it";

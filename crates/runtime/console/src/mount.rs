@@ -46,7 +46,8 @@ pub(crate) async fn follow_proxy(request: Request, next: Next) -> Response {
     let prefix = prefix.map(str::to_owned);
     let response = next.run(request).await;
     match prefix {
-        Some(prefix) => add_prefix(response, &prefix, &[]).await,
+        // A proxy may match the path only with its slash.
+        Some(prefix) => rewrite(response, &prefix, "/", &[]).await,
         None => response,
     }
 }
@@ -59,13 +60,18 @@ fn is_plain_path(text: &str) -> bool {
 /// Puts `prefix` before the paths in a response's HTML, redirect and cookie. Links that begin with
 /// one of `shared` stay as they are.
 pub(crate) async fn add_prefix(response: Response, prefix: &str, shared: &[&str]) -> Response {
+    // A nested router's root has no slash at its end.
+    rewrite(response, prefix, "", shared).await
+}
+
+/// `root` is what follows the prefix in a link to the front page.
+async fn rewrite(response: Response, prefix: &str, root: &str, shared: &[&str]) -> Response {
     let (mut head, body) = response.into_parts();
     let mut change = |name: HeaderName, change: &dyn Fn(&str) -> String| {
         let new = change(head.headers.get(&name)?.to_str().ok()?).parse().ok()?;
         head.headers.insert(name, new)
     };
-    // A nested router's root has no slash at its end.
-    change(header::LOCATION, &|path| format!("{prefix}{}", if path == "/" { "" } else { path }));
+    change(header::LOCATION, &|path| format!("{prefix}{}", if path == "/" { root } else { path }));
     change(header::SET_COOKIE, &|cookie| cookie.replace("Path=/;", &format!("Path={prefix};")));
     let kind = head.headers.get(header::CONTENT_TYPE);
     if !kind.is_some_and(|kind| kind.as_bytes().starts_with(b"text/html")) {
@@ -77,8 +83,8 @@ pub(crate) async fn add_prefix(response: Response, prefix: &str, shared: &[&str]
         let start = format!(" {name}=\"{prefix}");
         let page = page
             .replace(&format!(" {name}=\"/"), &format!("{start}/"))
-            .replace(&format!("{start}/?"), &format!("{start}?"))
-            .replace(&format!("{start}/\""), &format!("{start}\""));
+            .replace(&format!("{start}/?"), &format!("{start}{root}?"))
+            .replace(&format!("{start}/\""), &format!("{start}{root}\""));
         shared.iter().fold(page, |page, path| {
             page.replace(&format!("{start}{path}"), &format!(" {name}=\"{path}"))
         })

@@ -61,9 +61,9 @@ pub(crate) async fn examine_relays(
     }
     for reason in read_reasons(opened, config, &config.group).await {
         let finding = Finding::new(&reason.text, reason.describe_remedy());
-        let is_general = [codes::RELAY_READY, codes::EVENT_STUCK].contains(&reason.effect);
         match reason.sink.clone() {
-            Some(sink) if is_general && reason.is_explained() => {
+            Some(_) if reason.is_of_event() => checklist.record(reason.effect, Some(finding)),
+            Some(sink) if reason.effect == codes::RELAY_READY && reason.is_explained() => {
                 // The relay on this host has more details, but cannot give a stuck event's remedy.
                 let at = if reason.stuck.is_empty() { refusals.len() } else { 0 };
                 refusals.insert(at, Refusal::from_report(sink, reason.code, finding));

@@ -80,13 +80,23 @@ pub fn sum_by_consumer(progress: &[ConsumerProgress]) -> BTreeMap<&ConsumerName,
 }
 
 /// Describes a consumer that is not in the configuration. Its pending events are never pruned.
-pub(crate) fn describe_stray(name: &ConsumerName, pending: u64, config: &Config) -> Notice {
+pub(crate) fn describe_stray(
+    name: &ConsumerName,
+    totals: &BTreeMap<&ConsumerName, Total>,
+    config: &Config,
+) -> Notice {
+    let (code, harm) = config.source.adapter.describe_stray(totals[name].pending);
     let (name, file) = (name.as_str(), config.file.display());
     let selection = config.format_selection();
-    let (code, harm) = config.source.adapter.describe_stray(pending);
+    let has_new_sink = config.sinks.iter().any(|sink| !totals.contains_key(&sink.options.name));
+    let rename = if has_new_sink && config.source.adapter.has_outbox() {
+        format!("if it has a new name, run postrider consumers rename {name:?} NEW{selection}; ")
+    } else {
+        String::new()
+    };
     code.notice(format!(
-        "consumer {name:?} is not a sink in {file}: {harm}; if the consumer is no longer used, \
-         remove it: postrider consumers remove {name:?}{selection}"
+        "consumer {name:?} is not a sink in {file}: {harm}; {rename}if the consumer is no longer \
+         used, remove it: postrider consumers remove {name:?}{selection}"
     ))
 }
 
@@ -258,9 +268,9 @@ impl Progress {
         }
         warnings.extend(setups.find_lasting_conflict(self.now));
         let is_renamed = |name| is_half_renamed(name, &self.controls, config);
-        for (name, total) in totals.iter().filter(|_| !config.sinks.is_empty()) {
+        for name in totals.keys().filter(|_| !config.sinks.is_empty()) {
             if !config.has_consumer(name) && !setups.is_run_elsewhere(name) && !is_renamed(name) {
-                warnings.push(describe_stray(name, total.pending, config));
+                warnings.push(describe_stray(name, &totals, config));
             }
         }
         let is_explained =

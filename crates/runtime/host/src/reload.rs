@@ -215,11 +215,23 @@ impl Reloader {
 
     async fn record(&self, verb: &str, detail: String, reason: String) {
         let config = self.config.borrow().clone();
-        let actor = self.running.id.to_string();
-        let operator = Operator { opened: &self.running.opened, config: &config, actor, reason };
-        // A timeout is ignored, because the relay itself reports a database that does not answer.
-        let record = operator.record_with_facts(verb, detail, format_facts(&config));
-        let _ = tokio::time::timeout(RECORD_TIMEOUT, record).await;
+        record(&self.running, &config, verb, detail, reason).await;
+    }
+}
+
+async fn record(relay: &RunningRelay, config: &Config, verb: &str, detail: String, reason: String) {
+    let operator = Operator { opened: &relay.opened, config, actor: relay.id.to_string(), reason };
+    let record = operator.record_with_facts(verb, detail, format_facts(config));
+    // A timeout is ignored, because the relay itself reports a database that does not answer.
+    let _ = tokio::time::timeout(RECORD_TIMEOUT, record).await;
+}
+
+/// Records the start of a single run if its sinks are not the recorded ones, so that a plan knows
+/// them. An entry for every run would soon push all others out of the history.
+pub(crate) async fn record_single_run(relay: &RunningRelay, config: &Config) {
+    let recorded = relay.setups.borrow().find_sinks();
+    if config.member().is_none() && recorded != Some(config.mark_sinks()) {
+        record(relay, config, STARTED, format_detail(config, &[]), String::new()).await;
     }
 }
 

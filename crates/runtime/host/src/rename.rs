@@ -45,6 +45,17 @@ pub(crate) fn is_half_renamed(
     })
 }
 
+/// Returns the name that a sink has after all renames that are still guarded.
+pub(crate) fn follow_renames(mut name: ConsumerName, controls: &[ActiveControl]) -> ConsumerName {
+    // The controls are in the order in which they were set.
+    for guard in controls.iter().filter(|active| is_rename_guard(active)) {
+        if find_sink(&guard.control) == Some(&name) {
+            name = ConsumerName::new(&guard.reason[GUARD_REASON.len()..]).unwrap_or(name);
+        }
+    }
+    name
+}
+
 fn find_sink(control: &Control) -> Option<&ConsumerName> {
     match control {
         Control::Pause { sink, .. } | Control::PauseKey { sink, .. } => Some(sink),

@@ -25,7 +25,7 @@ use crate::handle::RouteHandle;
 use crate::health::reach::SinkProbes;
 use crate::health::{self, discards, reports};
 use crate::local_metrics::capture;
-use crate::reload::{Reloader, find_request, watch_file};
+use crate::reload::{Reloader, find_request, record_single_run, watch_file};
 use crate::running::{RunningRelay, StartResult};
 use crate::serve;
 use crate::start::{
@@ -180,6 +180,7 @@ impl Route {
         let running = RunningRelay::new(&relay, Arc::new(opened), config.route());
         let mut tasks = JoinSet::new();
         log_start(&config, &running, &mut tasks).await;
+        record_single_run(&running, &config).await;
         started.send_modify(|started| *started = Ok(running));
         check_sinks(&sinks, &mut tasks);
         let run = relay.run_once_with(stop, options.has_deadline);

@@ -186,7 +186,7 @@ fn compare(one: &Record, other: &Record) -> Option<String> {
             ));
         };
         let differs = [
-            ("destinations, so each gets", twin.destination != sink.destination),
+            ("destinations, so each gets", twin.receiver != sink.receiver),
             ("filters, so each applies to", twin.filter != sink.filter),
         ];
         let (what, _) = differs.into_iter().find(|(_, differs)| *differs)?;

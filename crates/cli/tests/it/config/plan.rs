@@ -129,6 +129,27 @@ fn for_twelve_edits_the_plans_counts_are_what_the_receivers_get() {
 }
 
 #[test]
+fn after_single_runs_a_plan_stops_at_a_copied_sink_and_at_a_mistyped_rename() {
+    let (home, receiver) = (Home::with_outbox(), Receiver::start());
+    home.write("postrider.toml", format_file(&receiver, "", &[UNNAMED]));
+    home.append(&[("k1", "Placed")]);
+    for _ in 0..2 {
+        home.postrider(&["run", "--once"]).expect(0);
+    }
+    assert_eq!(home.postrider(&["history", "--json"]).json_lines().len(), 1);
+    home.write("postrider.toml", format_file(&receiver, "", &[UNNAMED, ("copy", "a", "")]));
+    let plan = home.postrider(&["config", "plan", "--json"]).expect(8).json();
+    assert_eq!(plan["sinks"][1]["sendAgain"], 1, "{plan}");
+
+    home.write("postrider.toml", format_file(&receiver, "", &[("billing", "a", "")]));
+    let status = home.postrider(&["status"]).out;
+    assert!(status.contains("consumers rename \"webhook\""), "{status}");
+    home.postrider(&["consumers", "rename", "webhook", "biling"]).expect(0);
+    let plan = home.postrider(&["config", "plan"]).expect(8).out;
+    assert!(plan.contains("postrider consumers rename biling billing"), "{plan}");
+}
+
+#[test]
 fn a_plan_a_reload_and_a_start_name_the_step_that_keeps_a_renamed_sinks_checkpoints() {
     const STEP: &str = "postrider consumers rename webhook billing";
     let (home, receiver) = (Home::with_outbox(), Receiver::start());
@@ -144,7 +165,7 @@ fn a_plan_a_reload_and_a_start_name_the_step_that_keeps_a_renamed_sinks_checkpoi
     home.write("postrider.toml", format_file(&receiver, "", &[("billing", "a", "")]));
     for (command, code) in [(&["config", "plan"][..], 8), (&["reload"], 0)] {
         let text = home.postrider(command).expect(code).out;
-        assert!(text.contains("would get 2 events again") && text.contains(STEP), "{text}");
+        assert!(text.contains(" get 2 events again") && text.contains(STEP), "{text}");
     }
     wait_for_accepted(&receiver, 4);
     stop(relay);

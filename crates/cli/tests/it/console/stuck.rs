@@ -62,6 +62,7 @@ fn a_proxys_path_goes_before_every_link_unless_it_could_lead_elsewhere() {
     for (given, used) in [("/ops/relay/", "/ops/relay"), ("//evil.example", ""), ("/\"><b", "")] {
         let headers = format!("host: {address}\r\nx-forwarded-prefix: {given}");
         let (_, page) = send_http_with(address, "GET /", &headers, "");
+        assert!(page.contains(&format!(" href=\"{used}/\"")), "{page}");
         let links = Vec::from_iter(page.split(" href=\"").skip(1).filter(|it| it.starts_with('/')));
         assert!(links.len() > 5 && links.iter().all(|link| link.starts_with(used)), "{page}");
         assert!(page.contains(&format!(" src=\"{used}/console.js?")), "{page}");

@@ -57,10 +57,8 @@ fn check_stall_elsewhere() {
     let sink = describe_webhook(address);
     let case = Case::start(&sink);
     case.installation.configure(SQLITE, &sink);
-    // The relay posts its fault in the database, a moment after the stall shows there.
-    case.follow(9, "relay.ready", "read the receiver's answer", || {
-        let report = case.installation.await_finding("consumer.stalled");
-        assert_says(report.get("consumer.stalled", "remedy"), "make the destination accept");
+    case.follow(9, "webhook.server", "postrider skip --sink webhook", || {
+        assert_ne!(case.installation.examine().get("consumer.stalled", "result"), "problem");
         accept();
     });
 }

@@ -194,7 +194,9 @@ fn a_standby_relay_of_a_route_shows_the_outage_of_a_sink_until_it_ends() {
         let [first, second] = relays.each_ref().map(read);
         let names = |page: &Value, other: &Value| {
             let id = other["relay"].as_str().unwrap_or("none");
-            page["findings"].to_string().contains(&format!("relay {id} reports"))
+            page["findings"]
+                .to_string()
+                .contains(&format!("answers 503 (webhook.server) on relay {id}"))
                 && page["sinks"][0]["state"] == "outage"
                 && page["needsAttention"] == true
         };

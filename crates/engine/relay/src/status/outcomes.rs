@@ -23,8 +23,6 @@ const SEVERAL: usize = 3;
 /// How long refusals are only retried, while relays compare their results. That takes about five of
 /// their rounds, and this leaves time for twice as many.
 const COMPARE_FOR: Duration = Duration::from_secs(40);
-/// How long a new sink's first refusal is only retried, in case more refusals follow.
-const AWAIT_MORE_FOR: Duration = Duration::from_secs(5);
 /// After this long without a failure, the relays have stopped comparing, and need their time again.
 const COMPARISON_TTL: Duration = Duration::from_secs(60);
 
@@ -113,12 +111,8 @@ struct Outcomes {
 
 impl Outcomes {
     fn begin_doubt(&mut self, now: Duration) {
-        let time = match self.failing.len() {
-            0 | 1 if self.is_proven => Duration::ZERO,
-            0 | 1 => AWAIT_MORE_FOR,
-            _ => COMPARE_FOR,
-        };
-        self.doubts_until = now + time;
+        let is_single = self.is_proven && self.failing.len() <= 1;
+        self.doubts_until = if is_single { now } else { now + COMPARE_FOR };
     }
 
     fn add_attempts(&mut self, attempts: u64, failures: u64, now: Duration) {

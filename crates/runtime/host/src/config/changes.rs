@@ -37,6 +37,8 @@ pub(crate) struct SinkMark {
     pub(crate) kind: String,
     /// A hash of where the events go. `None` if an `env:` or `file:` value was not looked up.
     pub(crate) destination: Option<String>,
+    /// The same without a file's name. Relays must agree on it, but each needs a file of its own.
+    pub(crate) receiver: String,
     /// A hash of the filter.
     pub(crate) filter: String,
     /// A hash of the settings, without the name, the start, secrets and paths.
@@ -47,27 +49,30 @@ impl SinkConfig {
     fn mark(&self) -> SinkMark {
         let AdapterSection { kind, section, .. } = &self.chosen;
         let settings = section.clone().without("name").without("from");
+        let receiver = self.hash_receiver();
+        // The folder depends on where the configuration file lies.
+        let file = section.list_values().find_map(|(key, value)| match (key.name, value) {
+            ("path", Value::Path(path)) => Some(path.file_name()?.to_string_lossy().into_owned()),
+            _ => None,
+        });
+        let destination = hash_text(receiver.clone() + &file.unwrap_or_default());
         SinkMark {
             name: self.options.name.clone(),
             kind: (*kind).to_owned(),
-            destination: section.unresolved.is_empty().then(|| self.hash_destination()),
-            filter: hash_sections(self.rules.filter.to_string(), &mut std::iter::empty()),
+            destination: section.unresolved.is_empty().then_some(destination),
+            receiver,
+            filter: hash_text(self.rules.filter.to_string()),
             settings: hash_sections(String::new(), &mut [(*kind, &settings)].into_iter()),
         }
     }
 
-    fn hash_destination(&self) -> String {
+    fn hash_receiver(&self) -> String {
         let AdapterSection { kind, adapter, section, .. } = &self.chosen;
         let mut parts = adapter.list_hosts(section);
         parts.sort();
         parts.extend(adapter.list_destinations(section).iter().map(|it| find_place(it).to_owned()));
-        parts.extend(section.list_values().filter_map(|(key, value)| match (key.name, value) {
-            ("exchange", Value::Text(text)) => Some(text),
-            // The folder depends on where the configuration file lies.
-            ("path", Value::Path(path)) => Some(path.file_name()?.to_string_lossy().into_owned()),
-            _ => None,
-        }));
-        hash_sections(format!("{kind} {parts:?}"), &mut std::iter::empty())
+        parts.extend(section.find::<String>("exchange"));
+        hash_text(format!("{kind} {parts:?}"))
     }
 
     /// Returns whether both sinks have the same kind and the same values, secrets included.
@@ -154,11 +159,12 @@ impl Config {
     }
 
     /// Returns eight hexadecimal digits that are equal for relays that deliver in the same way. It
-    /// covers the source, the sinks with their destinations, and `[relay]`, without secrets.
+    /// covers the source, the sinks with their destinations, and `[relay]`, without secrets and
+    /// the paths of files.
     pub fn compute_fingerprint(&self) -> String {
         let mut sinks: Vec<_> = self.sinks.iter().collect();
         sinks.sort_by_key(|sink| &sink.options.name);
-        let destinations = sinks.iter().map(|sink| sink.hash_destination()).collect();
+        let destinations = sinks.iter().map(|sink| sink.hash_receiver()).collect();
         let sinks = sinks.iter().map(|sink| (sink.chosen.kind, &sink.chosen.section));
         let fixed = [(self.source.kind, &self.source.section), ("relay", &self.fixed[0])];
         let nested = self.source.nested.iter().map(|entry| (entry.name.as_str(), entry));
@@ -171,6 +177,10 @@ impl Config {
         let exclude = self.source.section.find::<Vec<String>>("exclude").unwrap_or_default();
         hash_sections(exclude.join("\n"), &mut entries)
     }
+}
+
+fn hash_text(text: String) -> String {
+    hash_sections(text, &mut std::iter::empty())
 }
 
 fn hash_sections(prefix: String, sections: &mut dyn Iterator<Item = (&str, &Section)>) -> String {

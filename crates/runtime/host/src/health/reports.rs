@@ -182,6 +182,9 @@ fn parse_fault(
     };
     let relays = vec![relay.to_owned()];
     let reason = Reason { sink, is_unready, relays, ..Reason::new(effect, code, text) };
+    // The other relays deliver in place of one that stands aside.
+    let condition =
+        if witness.is_some_and(|it| it.is_aside) { SinkCondition::Flowing } else { condition };
     let stuck = witness.map(Witness::list_stuck).unwrap_or_default();
     Some((reason.with_stuck(stuck, &config.format_selection()), condition))
 }

@@ -43,7 +43,7 @@ pub async fn read_warnings(
 
 /// Describes relays that disagree, while a roll-out may still explain it.
 pub async fn describe_fresh_conflict(opened: &OpenSource, progress: &Progress) -> Option<Notice> {
-    if progress.relays.len() < 2 {
+    if progress.relays.is_empty() {
         return None;
     }
     let setups = Setups::read(opened, &progress.group, false).await.ok()?;

@@ -21,7 +21,7 @@ pub(super) struct Witness {
     hosts: Vec<String>,
     /// The status of the receiver's last answer.
     status: Option<String>,
-    is_aside: bool,
+    pub(super) is_aside: bool,
     stuck: Vec<PostedEvent>,
 }
 

@@ -95,12 +95,7 @@ pub(super) fn find_changes(
         if !known.contains(&&sink.name) {
             return Change::New;
         }
-        // After `consumers rename`, the record still has the former name.
-        let moved = before
-            .into_iter()
-            .flatten()
-            .find(|mark| !known.contains(&&mark.name) && mark.destination == sink.destination);
-        find_before(&sink.name).or(moved).map_or(Change::Kept, |mark| compare(mark, sink))
+        find_before(&sink.name).map_or(Change::Kept, |mark| compare(mark, sink))
     };
     let gone = gone.into_iter().map(|name| (name.clone(), Change::Gone));
     file.iter().map(|sink| (sink.name.clone(), describe(sink))).chain(gone).collect()
@@ -132,6 +127,7 @@ mod tests {
                     name: name.parse().unwrap(),
                     kind: "webhook".to_owned(),
                     destination: Some(destination.to_owned()),
+                    receiver: String::new(),
                     filter: String::new(),
                     settings: String::new(),
                 }
@@ -163,10 +159,5 @@ mod tests {
     #[test]
     fn a_consumer_that_was_no_sink_before_is_not_gone() {
         assert_eq!(plan("a=1", "a reader", Some("a=1")), "a unchanged");
-    }
-
-    #[test]
-    fn a_sink_whose_checkpoints_were_renamed_is_unchanged() {
-        assert_eq!(plan("a=1", "a", Some("webhook=1")), "a unchanged");
     }
 }

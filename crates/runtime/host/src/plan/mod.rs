@@ -10,13 +10,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use postrider_adapter::OpenSource;
-use postrider_core::{ActiveControl, ConsumerName, Notice, Result, codes};
+use postrider_core::{ActiveControl, ConsumerName, Notice, Result, codes, pluralise};
 
 use crate::config::{Config, SinkConfig, SinkMark};
 use crate::control::{describe_pause, split_pause};
 use crate::progress::{Total, describe_stray, sum_by_consumer};
 use crate::reason::quote_word;
-use crate::rename::{SLOT_HAS_NAME, is_half_renamed, is_rename_guard};
+use crate::rename::{SLOT_HAS_NAME, follow_renames, is_half_renamed, is_rename_guard};
 use crate::setups::Setups;
 use crate::start::log_notice;
 pub use count::Count;
@@ -26,6 +26,15 @@ pub use matching::Change;
 /// How long a relay counts the events of a new sink. Delivery waits meanwhile.
 const RELAY_COUNT_TIME: Duration = Duration::from_millis(500);
 
+/// Who makes a plan.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// A person, who can still keep the file from being deployed.
+    Before,
+    /// A relay that applies the file now.
+    Applying,
+}
+
 /// What will happen to one sink.
 pub struct SinkPlan {
     /// The name in the file, or that of a sink that is gone.
@@ -34,7 +43,7 @@ pub struct SinkPlan {
     pub change: Change,
     /// The events in the outbox that the sink will get. `None` if they were not counted.
     pub send: Option<Count>,
-    /// How many of those its destination has had under the former name, at most.
+    /// How many of those its destination has had already, at most.
     pub again: u64,
     /// The events that wait for the former name, and that the new name starts behind.
     pub skipped: u64,
@@ -70,7 +79,7 @@ impl Plan {
     /// # Errors
     /// When the database fails.
     pub async fn read(opened: &OpenSource, config: &Config, count_time: Duration) -> Result<Self> {
-        let mut plan = Self::compare(opened, config, None, count_time, true).await?;
+        let mut plan = Self::compare(opened, config, None, count_time, Stage::Before).await?;
         plan.advice.extend(plan.setups.find_conflict());
         Ok(plan)
     }
@@ -82,7 +91,7 @@ impl Plan {
         config: &Config,
         before: Option<Vec<SinkMark>>,
     ) -> Result<Self> {
-        Self::compare(opened, config, before, RELAY_COUNT_TIME, false).await
+        Self::compare(opened, config, before, RELAY_COUNT_TIME, Stage::Applying).await
     }
 
     async fn compare(
@@ -90,8 +99,9 @@ impl Plan {
         config: &Config,
         before: Option<Vec<SinkMark>>,
         count_time: Duration,
-        counts_all: bool,
+        stage: Stage,
     ) -> Result<Self> {
+        let counts_all = stage == Stage::Before;
         let rows = opened.store.checkpoints.progress().await?;
         if rows.is_empty() && !counts_all {
             return Ok(Self::default());
@@ -104,7 +114,10 @@ impl Plan {
         strays.retain(|name| !config.has_consumer(name) && !is_renamed(name));
         let setups = Setups::read(opened, &config.group, counts_all || !strays.is_empty()).await?;
         strays.retain(|name| setups.find_other_group(name).is_none());
-        let before = before.or_else(|| setups.find_sinks());
+        let mut before = before.or_else(|| setups.find_sinks());
+        for mark in before.iter_mut().flatten() {
+            mark.name = follow_renames(mark.name.clone(), &controls);
+        }
         let known = Vec::from_iter(totals.keys().copied());
         let changes =
             matching::find_changes(&config.mark_sinks(), &known, &strays, before.as_deref());
@@ -121,9 +134,35 @@ impl Plan {
             }
             plan.sinks.push(one);
         }
+        if stage == Stage::Before {
+            plan.add_repeats(&config.mark_sinks(), &before.unwrap_or_default());
+        }
         plan.add_pauses(&controls, config, counts_all);
-        plan.add_findings(&strays, &totals, config, opened.tables.is_none());
+        plan.add_findings(&strays, &totals, config, opened.tables.is_none(), stage);
         Ok(plan)
+    }
+
+    /// Finds the new sinks that repeat what a recorded sink has delivered: a copy of a sink, one
+    /// whose consumer was removed, or any sink after a change of the source's kind.
+    fn add_repeats(&mut self, file: &[SinkMark], before: &[SinkMark]) {
+        for sink in self.sinks.iter_mut().filter(|sink| sink.change == Change::New) {
+            let own = file.iter().find(|mark| mark.name == sink.name);
+            let is_twin = |mark: &&SinkMark| {
+                own.is_some_and(|own| {
+                    own.destination == mark.destination && own.filter == mark.filter
+                })
+            };
+            if let Some(twin) = before.iter().find(is_twin)
+                && let Some(count) = sink.send.filter(|count| count.events > 0)
+            {
+                sink.again = count.events;
+                self.warnings.push(codes::CONSUMER_NEW.notice(format!(
+                    "sink {} has no checkpoint in this source, and would send {count} to a \
+                     destination that sink {} has had; if they have arrived already, set `from`",
+                    sink.name, twin.name
+                )));
+            }
+        }
     }
 
     /// Adds the pause that guards a former name in the file, and with `adds_all` the others too.
@@ -146,9 +185,10 @@ impl Plan {
         totals: &BTreeMap<&ConsumerName, Total>,
         config: &Config,
         can_rename: bool,
+        stage: Stage,
     ) {
         for sink in &self.sinks {
-            self.warnings.extend(sink.describe_rename(config, can_rename));
+            self.warnings.extend(sink.describe_rename(config, can_rename, stage));
             if let Some((relay, group)) = self.setups.find_other_group(&sink.name) {
                 let code = codes::RELAYS_DISAGREE;
                 self.warnings.push(code.notice(format!(
@@ -160,10 +200,12 @@ impl Plan {
         for &name in strays {
             let pending = totals[name].pending;
             self.holders.push(Holder { name: name.clone(), pending });
-            let stray = describe_stray(name, pending, config);
+            let stray = describe_stray(name, totals, config);
             if self.sinks.iter().any(|sink| sink.name == *name) {
                 self.warnings.push(stray);
-            } else if self.sinks.iter().all(|sink| sink.change.former_name() != Some(name)) {
+            } else if stage == Stage::Applying
+                || self.sinks.iter().all(|sink| sink.change.former_name() != Some(name))
+            {
                 self.advice.push(stray);
             }
         }
@@ -198,33 +240,40 @@ impl SinkPlan {
         format!("sink {} is {}{}", self.name, self.change, send.unwrap_or_default())
     }
 
-    fn describe_rename(&self, config: &Config, can_rename: bool) -> Option<Notice> {
-        let Self { name, again, skipped, dead_letters, .. } = self;
+    fn describe_rename(&self, config: &Config, can_rename: bool, stage: Stage) -> Option<Notice> {
+        let Self { name, dead_letters, .. } = self;
         let former = self.change.former_name()?;
-        let mut text = format!("sink {name} looks like sink {former} under a new name, so it ");
-        text += &match self.send {
-            Some(_) if *skipped > 0 => format!("would leave out {skipped} pending events"),
-            Some(Count { is_whole: true, .. }) => format!("would get {again} events again"),
-            Some(_) => format!("would get at least {again} events again"),
-            None => "would start anew".to_owned(),
+        let will = if stage == Stage::Before { "would" } else { "will" };
+        let [again, skipped] = [self.again, self.skipped].map(|count| pluralise(count, "event"));
+        let harm = match self.send {
+            Some(_) if self.skipped > 0 => format!("never get the {skipped} that {former} awaits"),
+            Some(Count { is_whole: true, .. }) => format!("get {again} again"),
+            Some(_) => format!("get at least {again} again"),
+            None => "start anew".to_owned(),
         };
+        let mut text = format!("sink {name} looks like sink {former} under a new name, so it ");
+        text += &format!("{will} {harm}");
         if *dead_letters > 0 {
-            text += &format!(", and its keys would pass {dead_letters} dead letters");
+            text += &format!(", and not wait for its {}", pluralise(*dead_letters, "dead letter"));
         }
         let [old, new] = [former, name].map(|name| quote_word(name.as_str()));
         let selection = config.format_selection();
-        text += &if can_rename {
-            format!(
-                "; to keep its checkpoints, dead letters and pauses, first run postrider consumers \
-                 rename {old} {new}{selection}"
-            )
-        } else {
-            format!("; keep name = {:?}, because {SLOT_HAS_NAME}", former.as_str())
+        let keep = "to keep its checkpoints, dead letters and pauses";
+        let rename = format!("postrider consumers rename {old} {new}{selection}");
+        text += &match stage {
+            _ if !can_rename => format!("; keep the name {old}, because {SLOT_HAS_NAME}"),
+            Stage::Before => format!("; {keep}, first run {rename}"),
+            Stage::Applying => format!(
+                "; {keep}, stop the relays, run postrider consumers remove {new}{selection}, and \
+                 then {rename}"
+            ),
         };
-        text += &format!(
-            "; if it shall start anew, deploy the file, and then run postrider consumers remove \
-             {old}{selection}"
-        );
+        if stage == Stage::Before {
+            text += &format!(
+                "; if it shall start anew, deploy the file, and later run postrider consumers \
+                 remove {old}{selection}"
+            );
+        }
         Some(codes::SINK_RENAMED.notice(text))
     }
 }
