@@ -35,8 +35,10 @@ fn the_other_relays_overview_leads_to_a_stuck_event_and_its_command_frees_the_ke
         }
         browser.check("stuck-event");
         browser.click("Tail");
-        assert!(browser.read().contains("failing") && browser.read().contains("confirmed"));
+        assert!(browser.read().contains("confirmed"), "{}", browser.read());
         browser.check("stuck-tail");
+        browser.open(&format!("/tail?key=k{key}"));
+        assert!(browser.read().contains("failing"), "{}", browser.read());
         browser.emulate(390, "dark");
         browser.open("/relays");
         let is_folded = "return !document.querySelector('nav a').checkVisibility()";
