@@ -267,6 +267,21 @@ pub struct DeadLetterFilter {
 /// dead letters include their payloads.
 const PAGE_LETTERS: usize = 16;
 
+/// Reports the failed attempts that a store has not saved. An error would stop the relays of stores
+/// that were written before there were logs. The attempts cannot go into the dead letter's reason
+/// or into this warning either, because a receiver's answer may quote the payload.
+fn warn_of_unsaved(logs: &[AttemptLog]) {
+    let attempts: usize = logs.iter().map(|log| log.as_slice().len()).sum();
+    if attempts > 0 {
+        tracing::warn!(
+            event = "attempt_log_not_saved",
+            attempts,
+            "the dead letters are saved without their failed attempts, because this store keeps \
+             none; implement park_with_logs, refuse_with_log and attempt_log in the store"
+        );
+    }
+}
+
 /// Stores dead letters, in the source's own database.
 #[async_trait]
 pub trait DeadLetters: Send + Sync {
@@ -285,7 +300,8 @@ pub trait DeadLetters: Send + Sync {
     ) -> Result<u64>;
 
     /// Works like [`park`](Self::park), and saves `logs[i]` with `letters[i]` in the same write.
-    /// `logs` may be shorter than `letters`. The default implementation saves no log.
+    /// `logs` may be shorter than `letters`. The default implementation saves no log, and warns of
+    /// that.
     async fn park_with_logs(
         &self,
         lease: &HeldLease,
@@ -293,8 +309,9 @@ pub trait DeadLetters: Send + Sync {
         letters: &[NewDeadLetter],
         logs: &[AttemptLog],
     ) -> Result<u64> {
-        let _ = logs;
-        self.park(lease, consumer, letters).await
+        let added = self.park(lease, consumer, letters).await?;
+        warn_of_unsaved(logs);
+        Ok(added)
     }
 
     /// Returns each key of `keys` that is blocked, which means that it has a dead letter that is
@@ -389,7 +406,7 @@ pub trait DeadLetters: Send + Sync {
     ) -> Result<()>;
 
     /// Works like [`refuse`](Self::refuse), and replaces the dead letter's attempt log in the same
-    /// write, unless `log` is empty. The default implementation saves no log.
+    /// write, unless `log` is empty. The default implementation saves no log, and warns of that.
     async fn refuse_with_log(
         &self,
         lease: &HeldLease,
@@ -399,8 +416,9 @@ pub trait DeadLetters: Send + Sync {
         attempts: u32,
         log: &AttemptLog,
     ) -> Result<()> {
-        let _ = log;
-        self.refuse(lease, id, state, reason, attempts).await
+        self.refuse(lease, id, state, reason, attempts).await?;
+        warn_of_unsaved(std::slice::from_ref(log));
+        Ok(())
     }
 
     /// Returns a dead letter's failed attempts. The log is empty if the dead letter is gone.
