@@ -83,18 +83,41 @@ fn check_name(what: &str, name: &str) -> Result<(), DocumentError> {
     Ok(())
 }
 
-/// An operation as `document_save.sql` reads it.
+/// What an operation does, with the letter by which `document_save.sql` knows it.
+#[derive(Serialize)]
+enum Verb {
+    #[serde(rename = "c")]
+    Create,
+    #[serde(rename = "r")]
+    Replace,
+    #[serde(rename = "d")]
+    Delete,
+}
+
+/// An operation as `document_save.sql` reads it. The offsets point into the bytes that are sent
+/// beside the operations.
 #[derive(Serialize)]
 struct OperationRow<'a> {
-    n: usize,
-    p: char,
-    i: &'a str,
-    t: Option<&'a str>,
-    s: Option<i64>,
-    d: Option<u8>,
-    o: usize,
-    l: usize,
-    w: Option<usize>,
+    /// The operation's place in its batch, from 0.
+    ordinal: usize,
+    verb: Verb,
+    id: &'a str,
+    document_type: Option<&'a str>,
+    ttl: Option<i64>,
+    deleted: Option<u8>,
+    data_at: usize,
+    data_bytes: usize,
+    /// The offset of the version that the document must have, if the operation demands one.
+    wanted_at: Option<usize>,
+}
+
+/// The outcomes of `document_save.sql`, which declares the same names.
+mod outcome {
+    pub(super) const SUCCEEDED: i64 = 0;
+    pub(super) const ALREADY_EXISTS: i64 = 1;
+    pub(super) const NOT_FOUND: i64 = 2;
+    pub(super) const ETAG_DIFFERS: i64 = 3;
+    pub(super) const LOCK_REFUSED: i64 = 4;
 }
 
 /// Encodes the operations as JSON, with their contents and versions concatenated.
@@ -103,31 +126,31 @@ fn encode_operations(operations: &[DocumentOperation]) -> (String, Vec<u8>) {
     let rows: Vec<OperationRow<'_>> = operations
         .iter()
         .enumerate()
-        .map(|(n, operation)| {
+        .map(|(ordinal, operation)| {
             let document = operation.document();
-            let (p, wanted) = match operation {
-                DocumentOperation::Create(_) => ('c', None),
-                DocumentOperation::Replace { if_match, .. } => ('r', if_match.as_ref()),
-                DocumentOperation::Delete { if_match, .. } => ('d', if_match.as_ref()),
+            let (verb, wanted) = match operation {
+                DocumentOperation::Create(_) => (Verb::Create, None),
+                DocumentOperation::Replace { if_match, .. } => (Verb::Replace, if_match.as_ref()),
+                DocumentOperation::Delete { if_match, .. } => (Verb::Delete, if_match.as_ref()),
             };
-            let w = wanted.map(|tag| {
+            let wanted_at = wanted.map(|tag| {
                 let at = bytes.len();
                 bytes.extend(parse_version(tag));
                 at
             });
-            let o = bytes.len();
+            let data_at = bytes.len();
             let data = document.map_or(&[][..], |document| &document.data);
             bytes.extend_from_slice(data);
             OperationRow {
-                n,
-                p,
-                i: operation.id(),
-                t: document.map(|document| document.document_type.as_str()),
-                s: document.map(|document| document.ttl_seconds),
-                d: document.map(|document| u8::from(document.deleted)),
-                o,
-                l: data.len(),
-                w,
+                ordinal,
+                verb,
+                id: operation.id(),
+                document_type: document.map(|document| document.document_type.as_str()),
+                ttl: document.map(|document| document.ttl_seconds),
+                deleted: document.map(|document| u8::from(document.deleted)),
+                data_at,
+                data_bytes: data.len(),
+                wanted_at,
             }
         })
         .collect();
@@ -143,23 +166,24 @@ fn decode_outcome(
     let outcome_row = outcome_row.first().ok_or_else(|| short_answer_error(ACTION))?;
     let at = |number: i64| usize::try_from(number).ok().and_then(|n| operations.get(n));
     let code = get_number(outcome_row, 0, "outcome")?;
-    if code == 4 {
+    if code == outcome::LOCK_REFUSED {
         return Err(Error::transient(format!(
             "{ACTION}: timed out waiting for another commit with the same partition key; try again"
         ))
         .into());
     }
-    if code != 0 {
+    if code != outcome::SUCCEEDED {
         let operation =
-            at(get_number(outcome_row, 1, "n")?).ok_or_else(|| short_answer_error(ACTION))?;
+            at(get_number(outcome_row, 1, "ordinal")?).ok_or_else(|| short_answer_error(ACTION))?;
         let id = operation.id().to_owned();
         return Err(match code {
-            1 => DocumentError::Conflict { id },
-            2 => DocumentError::NotFound { id },
-            _ => {
+            outcome::ALREADY_EXISTS => DocumentError::Conflict { id },
+            outcome::NOT_FOUND => DocumentError::NotFound { id },
+            outcome::ETAG_DIFFERS => {
                 let current_etag = get_optional_bytes(outcome_row, 2, "etag")?.map(to_etag);
                 DocumentError::PreconditionFailed { id, current_etag }
             }
+            _ => short_answer_error(ACTION).into(),
         });
     }
     if saved.len() != operations.len() {
@@ -314,11 +338,14 @@ mod tests {
         ]);
         assert_eq!(bytes, b"{}\0\0\0\0\0\0\0\x09[1]");
         let rows: serde_json::Value = serde_json::from_str(&json).expect("JSON");
-        assert_eq!(rows[0]["p"], "c");
+        assert_eq!(rows[0]["verb"], "c");
         assert_eq!(
-            (&rows[1]["w"], &rows[1]["o"], &rows[1]["l"]),
+            (&rows[1]["wanted_at"], &rows[1]["data_at"], &rows[1]["data_bytes"]),
             (&2.into(), &10.into(), &3.into())
         );
-        assert_eq!((&rows[2]["p"], &rows[2]["t"]), (&"d".into(), &serde_json::Value::Null));
+        assert_eq!(
+            (&rows[2]["verb"], &rows[2]["document_type"]),
+            (&"d".into(), &serde_json::Value::Null)
+        );
     }
 }

@@ -742,8 +742,11 @@ async fn documents_are_read_by_id_and_by_page() {
 }
 
 fn outcome_set(outcome: i64, n: i64, etag: Value) -> ResultSet {
-    let set =
-        ResultSet::new(&[("outcome", Type::Int), ("n", Type::Int), ("etag", Type::Binary(8))]);
+    let set = ResultSet::new(&[
+        ("outcome", Type::Int),
+        ("ordinal", Type::Int),
+        ("etag", Type::Binary(8)),
+    ]);
     set.row([int(outcome), int(n), etag])
 }
 
@@ -758,7 +761,7 @@ fn batch(events: Vec<NewEvent>) -> DocumentBatch {
 #[tokio::test]
 async fn a_commit_saves_documents_and_events_in_one_transaction() {
     let version = |last: u8| bytes(&[0, 0, 0, 0, 0, 0, 0, last]);
-    let saved = ResultSet::new(&[("n", Type::Int), ("etag", Type::Binary(8))]);
+    let saved = ResultSet::new(&[("ordinal", Type::Int), ("etag", Type::Binary(8))]);
     let saved = saved.row([int(0), version(1)]).row([int(1), version(2)]);
     let answers = vec![
         Answer::nothing(),
@@ -774,7 +777,7 @@ async fn a_commit_saves_documents_and_events_in_one_transaction() {
     let texts: Vec<&str> = seen[2..].iter().map(|one| one.sql().trim()).collect();
     assert_eq!(texts[0], include_str!("../../src/sql/begin.sql").trim());
     assert_eq!(texts[3], include_str!("../../src/sql/commit.sql").trim());
-    assert_eq!(parse_json_param(&seen[3], 0)[0]["p"], "c");
+    assert_eq!(parse_json_param(&seen[3], 0)[0]["verb"], "c");
     let Value::Text(lock) = &seen[3].values()[3] else { panic!("no lock") };
     assert!(lock.len() == 32 && lock.bytes().all(|byte| byte.is_ascii_hexdigit()), "{lock}");
     assert_eq!(parse_json_param(&seen[4], 3)[0]["k"], "a");
@@ -790,7 +793,7 @@ async fn a_commit_that_can_not_be_says_why_and_rolls_back() {
         (3, 1, current, "0000000000000009"),
         (4, 0, Value::Null, "transient"),
     ] {
-        let none = ResultSet::new(&[("n", Type::Int), ("etag", Type::Binary(8))]);
+        let none = ResultSet::new(&[("ordinal", Type::Int), ("etag", Type::Binary(8))]);
         let refused = Answer::Sets(vec![outcome_set(outcome, n, etag), none]);
         let (mock, store) =
             start_scripted(vec![Answer::nothing(), refused, Answer::nothing()]).await;
