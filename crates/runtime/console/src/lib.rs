@@ -22,6 +22,7 @@ mod schema;
 mod search;
 mod series;
 mod serve;
+mod settle;
 mod site;
 mod state;
 mod sweep;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use postrider_core::{GroupName, LeaseInfo, Position, Result};
+use postrider_core::{DeadLetterFilter, DeadLetterState, GroupName, LeaseInfo, Position, Result};
 use postrider_host::progress::sum_by_consumer;
 use postrider_host::{ProgressSnapshot, RouteHandle, RunningRelay};
 use postrider_telemetry::metrics::{self, Metrics};
@@ -21,7 +21,6 @@ use crate::demo::Demo;
 use crate::params::Params;
 use crate::schema::views;
 use crate::series::{Sample, Series, find_latency};
-use crate::sweep::select_parked;
 
 /// The most requests that may use the database at once. The relay needs the other connections.
 const DATABASE_PERMITS: usize = 2;
@@ -281,4 +280,9 @@ impl Console {
         (cached.letters, cached.attempted_at) = (letters, Some(Instant::now()));
         cached.clone()
     }
+}
+
+/// Returns the filter for all parked dead letters.
+pub(crate) fn select_parked() -> DeadLetterFilter {
+    DeadLetterFilter { state: Some(DeadLetterState::Parked), ..DeadLetterFilter::default() }
 }

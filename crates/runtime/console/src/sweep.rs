@@ -10,9 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use postrider_adapter::text::format_duration;
-use postrider_core::{
-    ConsumerName, DeadLetterFilter, DeadLetterHead, DeadLetterId, DeadLetterState,
-};
+use postrider_core::{ConsumerName, DeadLetterHead, DeadLetterId};
 use postrider_host::control::SettleAction;
 use postrider_host::error::Usage;
 use postrider_host::fleet::{MemberSnapshot, MemberState};
@@ -20,8 +18,9 @@ use tokio::time::{Instant, timeout};
 
 use crate::call::Call;
 use crate::grouping::scan;
-use crate::pages::dead_letters::settle_ids;
 use crate::params::{Input, Param};
+use crate::settle::settle_ids;
+use crate::state::select_parked;
 
 pub(crate) const LABEL: Param =
     Param::new("label", "Label", Input::Text, "Only the members with this label: region=eu.");
@@ -165,10 +164,6 @@ fn describe_timeout(limit: Duration) -> anyhow::Error {
         "its database gave no result within {}, or no connection was free",
         format_duration(limit)
     )
-}
-
-pub(crate) fn select_parked() -> DeadLetterFilter {
-    DeadLetterFilter { state: Some(DeadLetterState::Parked), ..DeadLetterFilter::default() }
 }
 
 async fn read_member(own: Call, _name: String) -> Result<MemberCauses> {

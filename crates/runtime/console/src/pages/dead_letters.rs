@@ -6,15 +6,16 @@
 use anyhow::Result;
 use axum::http::StatusCode;
 use postrider_core::DeadLetterState::Skipped;
-use postrider_core::{DeadLetterFilter, DeadLetterId, pluralise};
+use postrider_core::{DeadLetterFilter, DeadLetterId};
 use postrider_host::control::SettleAction;
 use postrider_host::error::SourceContext;
 
 use crate::call::{Call, refuse};
-use crate::grouping::{CHUNK, Selection, scan};
+use crate::grouping::{Selection, scan};
 use crate::html::format_count;
 use crate::params::{DRY_RUN, EXPECTED, FROM, Input, KEY, Param, REASON, SINK, TO};
 use crate::route::Change;
+use crate::settle::settle_ids;
 use crate::state::Outcome;
 
 /// The most event keys that the confirmation form of a requeue, skip or drop names.
@@ -167,38 +168,4 @@ async fn find_ids(
         return refuse(StatusCode::CONFLICT, text);
     }
     Ok(ids)
-}
-
-/// Changes the dead letters in chunks, with one entry in the history even if a chunk fails.
-pub(crate) async fn settle_ids(
-    call: &Call,
-    (verb, name): (SettleAction, &str),
-    filter: &DeadLetterFilter,
-    mut ids: Vec<DeadLetterId>,
-) -> Result<u64> {
-    // Skip and drop the newest first. Removing the oldest first would unblock its key, and the
-    // relay would send dead letters that a later chunk is meant to remove.
-    if verb != SettleAction::Requeue {
-        ids.reverse();
-    }
-    let store = &call.store()?.dead_letters;
-    let mut count = 0;
-    let mut changed = Ok(0);
-    for chunk in ids.chunks(CHUNK) {
-        let filter = DeadLetterFilter { ids: chunk.to_vec(), ..filter.clone() };
-        changed = match verb {
-            SettleAction::Requeue => store.requeue(&filter).await,
-            SettleAction::Skip => store.skip(&filter).await,
-            SettleAction::Drop => store.discard(&filter).await,
-        };
-        let Ok(more) = &changed else { break };
-        count += more;
-    }
-    if count > 0 {
-        let given = call.params.with("reason", None).with("expected", None);
-        let parts: Vec<_> = given.iter().map(|(name, value)| format!("{name} {value}")).collect();
-        let detail = format!("{}, {}", pluralise(count, "dead letter"), parts.join(", "));
-        call.build_operator()?.record_done(name, detail).await;
-    }
-    changed.map(|_| count).source_context(format!("{name} dead letters, after {count} of them"))
 }
