@@ -10,10 +10,11 @@ use std::io::Write;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
+use postrider_adapter::{NewSettings, NewSink, SinkProfile};
 use postrider_core::codes;
 use postrider_host::config::{Requirement, from_text};
 use postrider_host::error::Usage;
-use postrider_kinds::KINDS;
+use postrider_kinds::{KINDS, find_sink_profile};
 use postrider_settings::{ENVIRONMENT, Lookup, Problems, has_reference, resolve_reference};
 use serde_json::json;
 use toml::{Table, Value};
@@ -21,8 +22,6 @@ use toml::{Table, Value};
 use crate::args::NewConfigArgs;
 use crate::output::{Output, TextStyle, print_note};
 
-/// The variable with a webhook's signing key.
-const WEBHOOK_KEY: &str = "WEBHOOK_KEY";
 const SET_USAGE: &str = "--set takes source.KEY=VALUE or sink.KEY=VALUE; quote a list or a table, \
     as in 'sink.include_topics=[\"a\", \"b\"]' or 'sink.headers={ authorization = \"env:TOKEN\" }'";
 
@@ -132,14 +131,16 @@ impl Side {
                  source.kind=postgres-feed or --set source.kind=mysql",
             );
         }
-        let url = address::respell(kind, spelt);
-        let written = if kind == "kafka" && url.contains(['@', '?', '/']) {
-            let text = "Kafka takes only kafka://HOST:PORT; add a login or a topic with --set";
-            bail!(refuse(text.to_owned()));
-        } else if resolved.is_some() && url == spelt {
+        // A kind that this build lacks has no profile. `check_text` then names its feature.
+        let profile = find_sink_profile(kind);
+        let url = match &profile {
+            Some(sink) => address::respell_sink(sink, spelt).map_err(|why| refuse(why.into()))?,
+            None => address::respell_source(kind, spelt),
+        };
+        let can_hold_secret = address::can_hold_secret(profile.as_ref(), &url);
+        let written = if resolved.is_some() && url == spelt {
             given.to_owned()
-        } else if address::can_hold_secret(kind, &url) || has_reference(&url) || url.contains("${")
-        {
+        } else if can_hold_secret || has_reference(&url) || url.contains("${") {
             find_variable(&url).ok_or_else(|| {
                 refuse(format!(
                     "the address may hold a secret or a variable, so it is not written to a file; \
@@ -149,12 +150,13 @@ impl Side {
         } else {
             url.clone()
         };
-        let key = address::name_setting(kind);
+        let key = profile.map_or("url", |sink| sink.address_key);
         if settings.contains_key(key) {
             bail!(refuse(format!("this argument sets {section}.{key}; leave that out of --set")));
         }
         let value = Value::from(written);
-        for (name, value) in list_defaults(kind, &url, &settings) {
+        let defaults = profile.map(|sink| list_defaults(kind, &sink, &url, &settings));
+        for (name, value) in defaults.unwrap_or_default() {
             settings.entry(name).or_insert(value);
         }
         let rest = String::from_iter(settings.iter().map(|(key, it)| format!("{key} = {it}\n")));
@@ -169,30 +171,12 @@ fn find_variable(text: &str) -> Option<String> {
     Some(format!("env:{name}"))
 }
 
-/// Returns the settings without which a new sink would be refused, or would get advice that is
-/// meant for files of earlier releases.
-fn list_defaults(kind: &str, url: &str, given: &Table) -> Vec<(&'static str, Value)> {
-    let mut defaults = Vec::new();
-    let is_sink = KINDS.sinks.iter().any(|sink| sink.name == kind);
-    if is_sink {
-        // This is also the default. Written out, it is less likely to be changed for a second sink.
-        defaults.push(("name", Value::from(kind)));
-    }
-    if is_sink && !["webhook", "jsonl"].contains(&kind) {
-        defaults.push(("names", Value::from("as-given")));
-    }
-    if kind == "rabbitmq" {
-        defaults.push(("in_flight", Value::Integer(512)));
-    }
-    if kind == "webhook" && address::is_private(url) {
-        defaults.push(("allow_private", Value::Boolean(true)));
-    }
-    if kind == "webhook" && !given.contains_key("signing_keys") && !given.contains_key("unsigned") {
-        defaults.push(match std::env::var_os(WEBHOOK_KEY) {
-            Some(_) => ("signing_keys", Value::from(vec![format!("env:{WEBHOOK_KEY}")])),
-            None => ("unsigned", Value::Boolean(true)),
-        });
-    }
+/// Returns a new sink's name, and the settings that its adapter gives it.
+fn list_defaults(kind: &str, profile: &SinkProfile, url: &str, given: &Table) -> NewSettings {
+    let sink = NewSink { is_private: address::is_private(url), given };
+    let mut defaults = (profile.list_defaults)(&sink);
+    // This is also the default. Written out, it is less likely to be changed for a second sink.
+    defaults.push(("name", Value::from(kind)));
     defaults
 }
 

@@ -5,7 +5,9 @@
 //!
 //! Invariant: a kind that is not in this build keeps its row, so an error can name its feature.
 
-use postrider_adapter::{Kind, Kinds};
+mod absent;
+
+use postrider_adapter::{AddressForm, Kind, Kinds, SinkProfile};
 
 /// Builds rows of the form `"kind" if "feature" => Adapter`.
 macro_rules! rows {
@@ -48,3 +50,41 @@ pub static KINDS: Kinds = Kinds {
 
 /// The kind of a source that is given only as a path, as with `--source PATH`.
 pub const FILE_KIND: &str = "sqlite";
+
+/// Returns the profile of a kind of sink, if this build has its adapter. Not public API.
+#[doc(hidden)]
+pub fn find_sink_profile(name: &str) -> Option<SinkProfile> {
+    KINDS.sinks.iter().find(|kind| kind.name == name)?.adapter?.profile()
+}
+
+/// Returns each form of a sink's address with its kind, also for the kinds that this build lacks.
+/// Not public API.
+#[doc(hidden)]
+pub fn list_address_forms() -> Vec<(AddressForm, &'static str)> {
+    let mut all = Vec::new();
+    for Kind { name, .. } in KINDS.sinks {
+        let declared = find_sink_profile(name).map(|profile| profile.address_forms);
+        let forms = declared.unwrap_or_else(|| absent::list_forms(name));
+        all.extend(forms.iter().map(|form| (*form, *name)));
+    }
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_sink_declares_its_profile_and_is_recognised_without_its_adapter() {
+        for Kind { name, adapter, .. } in KINDS.sinks {
+            let copy = absent::list_forms(name);
+            assert!(!copy.is_empty(), "{name} has no row in absent.rs");
+            let Some(adapter) = adapter else { continue };
+            let Some(profile) = adapter.profile() else { panic!("{name} declares no profile") };
+            assert_eq!(profile.address_forms, copy, "{name} differs from its row in absent.rs");
+            let has_key = adapter.keys().iter().any(|key| key.name == profile.address_key);
+            assert!(has_key, "{name} has no setting {}", profile.address_key);
+            assert!(!profile.messaging_system.is_empty(), "{name} has no name for the traces");
+        }
+    }
+}

@@ -6,8 +6,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use postrider_adapter::Observation::{self, AsAssumed, Inconclusive, Otherwise};
 use postrider_adapter::{
-    Assumptions, Checklist, CodeGroups, Declare, Experiment, Preview, ScratchSettings, SharedParts,
-    SinkAdapter, skip_varying_destination,
+    AddressForm, Assumptions, Checklist, CodeGroups, Declare, Experiment, Preview, ScratchSettings,
+    SharedParts, SinkAdapter, SinkProfile, keep_names, skip_varying_destination,
 };
 use postrider_core::{Error, Outcome, PartitionId, Publish, Record, Result, Sink};
 use postrider_settings::{Section, Settings, SinkContext, SinkSettings};
@@ -18,17 +18,30 @@ use crate::publish::AwsSink;
 use crate::target::{self, Service, Target};
 
 /// `kind = "sqs"`.
-pub const SQS: AwsKind<SqsConfig> =
-    AwsKind { service: &target::SQS, parse: Target::parse_queue, create: AwsSink::for_queue };
+pub const SQS: AwsKind<SqsConfig> = AwsKind {
+    service: &target::SQS,
+    parse: Target::parse_queue,
+    create: AwsSink::for_queue,
+    profile: SinkProfile::new(
+        "aws_sqs",
+        "queue_url",
+        &[AddressForm::AwsEndpoint(&["sqs", "sqs-fips", "queue"])],
+    ),
+};
 /// `kind = "sns"`.
-pub const SNS: AwsKind<SnsConfig> =
-    AwsKind { service: &target::SNS, parse: Target::parse_topic, create: AwsSink::for_topic };
+pub const SNS: AwsKind<SnsConfig> = AwsKind {
+    service: &target::SNS,
+    parse: Target::parse_topic,
+    create: AwsSink::for_topic,
+    profile: SinkProfile::new("aws.sns", "topic_arn", &[AddressForm::Arn("sns")]),
+};
 
 /// A kind of sink for AWS: SQS or SNS, depending on its settings type `C`.
 pub struct AwsKind<C> {
     service: &'static Service,
     parse: fn(&C) -> Result<Target>,
     create: fn(&C) -> Result<AwsSink>,
+    profile: SinkProfile,
 }
 
 impl<C: Settings> AwsKind<C> {
@@ -52,6 +65,10 @@ impl<C: Settings> Declare for AwsKind<C> {
 
 #[async_trait]
 impl<C: SinkSettings> SinkAdapter for AwsKind<C> {
+    fn profile(&self) -> Option<SinkProfile> {
+        Some(SinkProfile { list_defaults: keep_names, ..self.profile })
+    }
+
     fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {
         self.build_shared(section, context, &mut SharedParts::default())
     }

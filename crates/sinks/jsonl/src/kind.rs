@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_adapter::{
-    Checklist, Declare, FileContent, Finding, Preview, ScratchSettings, SharedParts, SinkAdapter,
-    examine_file,
+    AddressForm, Checklist, Declare, FileContent, Finding, Preview, ScratchSettings, SharedParts,
+    SinkAdapter, SinkProfile, examine_file,
 };
 use postrider_core::{Error, PartitionId, Record, Result, Sink, codes};
 use postrider_settings::{Section, Settings, SinkContext};
@@ -24,6 +24,11 @@ impl Declare for JsonlKind {
 
 #[async_trait]
 impl SinkAdapter for JsonlKind {
+    fn profile(&self) -> Option<SinkProfile> {
+        let forms = &[AddressForm::Exactly("-"), AddressForm::File(&[".jsonl", ".ndjson"])];
+        Some(SinkProfile::new("jsonl", "path", forms))
+    }
+
     /// Routes with the same settings share one sink, so that the process has one writer for a file.
     fn list_unshared_keys(&self, _: &Section) -> Option<&'static [&'static str]> {
         Some(&[])

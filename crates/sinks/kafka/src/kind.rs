@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_adapter::{
-    Checklist, CodeGroups, Declare, Outcome, Preview, ScratchSettings, SharedParts, SinkAdapter,
-    skip_varying_destination,
+    AddressForm, Checklist, CodeGroups, Declare, Outcome, Preview, ScratchSettings, SharedParts,
+    SinkAdapter, SinkProfile, keep_names, skip_varying_destination,
 };
 use postrider_core::{Error, Record, Result, Sink, Step, Topic};
 use postrider_settings::{Section, Settings, SinkContext, SinkSettings};
@@ -29,8 +29,27 @@ impl Declare for KafkaKind {
         &[codes::NETWORK, codes::LOGINS, codes::REMOTE_SINKS, codes::BROKERS, codes::KAFKA];
 }
 
+/// Turns `kafka://` URLs into the list that `brokers` takes.
+fn respell(address: &str) -> Result<String, &'static str> {
+    let brokers = address.replace("kafka://", "").trim_end_matches('/').to_owned();
+    if brokers.contains(['@', '?', '/']) {
+        return Err("Kafka takes only kafka://HOST:PORT; add a login or a topic with --set");
+    }
+    Ok(brokers)
+}
+
 #[async_trait]
 impl SinkAdapter for KafkaKind {
+    fn profile(&self) -> Option<SinkProfile> {
+        let profile = SinkProfile::new("kafka", "brokers", &[AddressForm::Scheme(&["kafka"])]);
+        Some(SinkProfile {
+            respell,
+            has_token_in_login: true,
+            list_defaults: keep_names,
+            ..profile
+        })
+    }
+
     fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {
         add_route(KafkaConfig::read(section), section.route()).build(context)
     }

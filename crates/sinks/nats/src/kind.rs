@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_adapter::{
-    Checklist, CodeGroups, Declare, Outcome, Preview, ScratchSettings, SharedParts, SinkAdapter,
-    TlsEndpoint, TlsPreamble, skip_varying_destination,
+    AddressForm, Checklist, CodeGroups, Declare, Outcome, Preview, ScratchSettings, SharedParts,
+    SinkAdapter, SinkProfile, TlsEndpoint, TlsPreamble, keep_names, skip_varying_destination,
 };
 use postrider_core::{Error, EventId, EventType, Key, NewEvent, Record, Result, Sink, Step, Topic};
 use postrider_settings::{Section, Settings, SinkContext};
@@ -31,6 +31,11 @@ impl Declare for NatsKind {
 
 #[async_trait]
 impl SinkAdapter for NatsKind {
+    fn profile(&self) -> Option<SinkProfile> {
+        let profile = SinkProfile::new("nats", "servers", &[AddressForm::Scheme(&["nats", "tls"])]);
+        Some(SinkProfile { has_token_in_login: true, list_defaults: keep_names, ..profile })
+    }
+
     fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {
         self.build_shared(section, context, &mut SharedParts::default())
     }

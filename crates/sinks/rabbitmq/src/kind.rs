@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_adapter::{
-    Checklist, CodeGroups, Declare, Difference, Finding, Preview, ScratchSettings, SharedParts,
-    SinkAdapter, TlsEndpoint, TlsPreamble, skip_varying_destination,
+    AddressForm, Checklist, CodeGroups, Declare, Difference, Finding, Preview, ScratchSettings,
+    SharedParts, SinkAdapter, SinkProfile, TlsEndpoint, TlsPreamble, keep_names,
+    skip_varying_destination,
 };
 use postrider_core::{Record, Result, Sink};
 use postrider_settings::{Section, Settings, SinkContext, SinkSettings};
@@ -36,6 +37,14 @@ impl Declare for ExchangeKind {
 
 #[async_trait]
 impl SinkAdapter for ExchangeKind {
+    fn profile(&self) -> Option<SinkProfile> {
+        let forms = &[AddressForm::Scheme(&["amqp", "amqps"])];
+        Some(SinkProfile {
+            list_defaults: |sink| [keep_names(sink), vec![("in_flight", 512_i64.into())]].concat(),
+            ..SinkProfile::new("rabbitmq", "servers", forms)
+        })
+    }
+
     /// Sinks share a connection only if all their settings are equal, because one queue that does
     /// not answer fills the connection's `in_flight` limit, and so blocks all other events.
     fn list_unshared_keys(&self, _: &Section) -> Option<&'static [&'static str]> {
@@ -123,6 +132,12 @@ impl Declare for StreamKind {
 
 #[async_trait]
 impl SinkAdapter for StreamKind {
+    fn profile(&self) -> Option<SinkProfile> {
+        let forms = &[AddressForm::Scheme(&["rabbitmq-stream"])];
+        let profile = SinkProfile::new("rabbitmq", "servers", forms);
+        Some(SinkProfile { list_defaults: keep_names, ..profile })
+    }
+
     fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {
         add_route(RabbitMqStreamConfig::read(section), section.route()).build(context)
     }

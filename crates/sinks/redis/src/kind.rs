@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_adapter::{
-    Checklist, CodeGroups, Declare, Preview, ScratchSettings, SharedParts, SinkAdapter,
-    TlsEndpoint, TlsPreamble, skip_varying_destination, text,
+    AddressForm, Checklist, CodeGroups, Declare, Preview, ScratchSettings, SharedParts,
+    SinkAdapter, SinkProfile, TlsEndpoint, TlsPreamble, keep_names, skip_varying_destination, text,
 };
 use postrider_core::{Record, Result, Sink};
 use postrider_settings::{Section, Settings, SinkContext};
@@ -28,6 +28,12 @@ impl Declare for RedisKind {
 
 #[async_trait]
 impl SinkAdapter for RedisKind {
+    fn profile(&self) -> Option<SinkProfile> {
+        let profile =
+            SinkProfile::new("redis", "url", &[AddressForm::Scheme(&["redis", "rediss"])]);
+        Some(SinkProfile { has_token_in_login: true, list_defaults: keep_names, ..profile })
+    }
+
     fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {
         self.build_shared(section, context, &mut SharedParts::default())
     }

@@ -9,8 +9,8 @@ use async_trait::async_trait;
 use fe2o3_amqp::types::messaging::MessageId;
 use fe2o3_amqp::types::primitives::SimpleValue;
 use postrider_adapter::{
-    Assumptions, Checklist, CodeGroups, Declare, Difference, Experiment, Finding, Observation,
-    Preview, ScratchSettings, SinkAdapter, text,
+    AddressForm, Assumptions, Checklist, CodeGroups, Declare, Difference, Experiment, Finding,
+    Observation, Preview, ScratchSettings, SinkAdapter, SinkProfile, keep_names, text,
 };
 use postrider_core::{Record, Result, Sink};
 use postrider_settings::{Section, Settings, SinkContext, units};
@@ -34,6 +34,12 @@ impl Declare for ServiceBusKind {
 
 #[async_trait]
 impl SinkAdapter for ServiceBusKind {
+    fn profile(&self) -> Option<SinkProfile> {
+        let forms = &[AddressForm::Containing("endpoint=sb://")];
+        let profile = SinkProfile::new("servicebus", "connection_string", forms);
+        Some(SinkProfile { list_defaults: keep_names, ..profile })
+    }
+
     fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {
         let mut sink = ServiceBus::new(&ServiceBusConfig::read(section), context.clock)?;
         sink.unconfirmed.is_member = section.member().is_some();

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_adapter::{
-    Checklist, CodeGroups, Declare, Difference, Outcome, Preview, ScratchSettings, SinkAdapter,
-    TlsEndpoint, TlsPreamble,
+    AddressForm, Checklist, CodeGroups, Declare, Difference, NewSettings, NewSink, Outcome,
+    Preview, ScratchSettings, SinkAdapter, SinkProfile, TlsEndpoint, TlsPreamble,
 };
 use postrider_core::{Record, Result, Sink, Step};
 use postrider_settings::{Section, Settings, SinkContext};
@@ -18,6 +18,9 @@ use crate::config::WebhookConfig;
 use crate::encode::{RequestHeaders, build_composer};
 use crate::publish::Webhook;
 
+/// The variable in which `config new` looks for a signing key.
+const WEBHOOK_KEY: &str = "WEBHOOK_KEY";
+
 /// `kind = "webhook"`.
 pub struct WebhookKind;
 
@@ -27,8 +30,33 @@ impl Declare for WebhookKind {
     const DIFFERENCES: &[Difference] = &[Difference::SYSTEM_ROOTS];
 }
 
+fn list_defaults(sink: &NewSink<'_>) -> NewSettings {
+    let mut defaults = NewSettings::new();
+    if sink.is_private {
+        defaults.push(("allow_private", true.into()));
+    }
+    if !sink.given.contains_key("signing_keys") && !sink.given.contains_key("unsigned") {
+        defaults.push(match std::env::var_os(WEBHOOK_KEY) {
+            Some(_) => ("signing_keys", vec![format!("env:{WEBHOOK_KEY}")].into()),
+            None => ("unsigned", true.into()),
+        });
+    }
+    defaults
+}
+
 #[async_trait]
 impl SinkAdapter for WebhookKind {
+    fn profile(&self) -> Option<SinkProfile> {
+        // Service Bus has HTTP addresses too, but takes no webhooks.
+        let forms = &[AddressForm::HttpExcept(".servicebus.windows.net")];
+        Some(SinkProfile {
+            has_token_in_login: true,
+            has_token_in_path: true,
+            list_defaults,
+            ..SinkProfile::new("webhook", "url", forms)
+        })
+    }
+
     fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {
         let config = WebhookConfig::read(section);
         let mut sink = Webhook::new(&config, context.clock)?;

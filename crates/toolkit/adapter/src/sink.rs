@@ -12,6 +12,7 @@ use crate::endpoint::{TlsEndpoint, describe_host, list_urls};
 use crate::kind::{Adapter, Declare};
 use crate::preview::Preview;
 use crate::probe::{Experiment, Observation, ScratchSettings};
+use crate::profile::SinkProfile;
 use crate::shared_parts::SharedParts;
 
 /// [`SinkSettings`] as a trait object.
@@ -41,6 +42,13 @@ impl<K: Declare<Settings: SinkSettings>> BuildSink for K {
 /// A kind of `[[sink]]`. Every method has a default.
 #[async_trait]
 pub trait SinkAdapter: BuildSink {
+    /// Returns what `config new` and the traces know about this kind. Each of Postrider's own kinds
+    /// must have a profile. Not public API.
+    #[doc(hidden)]
+    fn profile(&self) -> Option<SinkProfile> {
+        None
+    }
+
     /// Builds the sink without connecting. A sink that has a producer name or metrics of its own
     /// adds [`Section::route`] to them here.
     fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {

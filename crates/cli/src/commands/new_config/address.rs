@@ -1,12 +1,14 @@
 //! Tells from an address which kind it belongs to, and whether it may hold a secret.
 //!
-//! Whether the address is valid is for the kind's adapter to say.
+//! Whether the address is valid is for the kind's adapter to say. No sink is named here, because
+//! each declares its addresses in its profile.
 
+use postrider_adapter::{AddressForm, SinkProfile};
+use postrider_kinds::list_address_forms;
 use postrider_transport::is_loopback;
 use url::{Host, Url};
 
 const SQLITE_ENDINGS: [&str; 4] = [".db", ".db3", ".sqlite", ".sqlite3"];
-const JSONL_ENDINGS: [&str; 2] = [".jsonl", ".ndjson"];
 /// The parameters that are known to hold no secret. `id` is the end of `User ID`.
 const PUBLIC_PARAMETERS: &str =
     "database dbname host id port server socket ssl ssl-mode sslmode user username";
@@ -16,7 +18,7 @@ const FOREIGN_KEYWORDS: &str = "port username sslmode searchpath includeerrordet
     allowpublickeyretrieval treattinyasboolean convertzerodatetime";
 const SQLSERVER_KEYWORDS: &str =
     "initialcatalog encrypt trusted_connection multipleactiveresultsets authentication";
-/// A word of this length in a webhook's path counts as a token, if it has a digit.
+/// A word of this length in a URL's path counts as a token, if it has a digit.
 const TOKEN_CHARS: usize = 6;
 /// From this length on, a capital is enough. Slack's tokens have 24 characters.
 const LONG_TOKEN_CHARS: usize = 20;
@@ -47,7 +49,10 @@ fn find_data_source(address: &str) -> Option<&str> {
 
 /// Returns whether the text is a reference. `file:shop.db` is none: it names the database itself.
 pub(super) fn is_reference(text: &str) -> bool {
-    let is_data = is_file(text, &SQLITE_ENDINGS) || is_file(text, &JSONL_ENDINGS);
+    let is_of_sink = list_address_forms()
+        .iter()
+        .any(|(form, _)| matches!(form, AddressForm::File(endings) if is_file(text, endings)));
+    let is_data = is_file(text, &SQLITE_ENDINGS) || is_of_sink;
     // After the slip `env:$DATABASE_URL`, the error for a missing variable would show the URL.
     let is_name = !text.contains("://") && !text.contains(['=', '@']);
     is_name && (text.starts_with("env:") || (text.starts_with("file:") && !is_data))
@@ -112,58 +117,73 @@ pub(super) fn is_only_sqlserver(address: &str) -> bool {
 /// Returns the kind of sink for a destination's address.
 pub(super) fn find_sink_kind(address: &str) -> Option<&'static str> {
     let address = address.to_ascii_lowercase();
-    let host = find_host(&address);
-    let is_queue = (host.contains(".amazonaws.com") || host.ends_with(".api.aws"))
-        && host.split('.').any(|label| ["sqs", "sqs-fips", "queue"].contains(&label));
-    Some(match find_scheme(&address) {
-        Some("http" | "https") if is_queue => "sqs",
-        Some("http" | "https") if !host.ends_with(".servicebus.windows.net") => "webhook",
-        Some("nats" | "tls") => "nats",
-        Some("kafka") => "kafka",
-        Some("amqp" | "amqps") => "rabbitmq",
-        Some("rabbitmq-stream") => "rabbitmq-stream",
-        Some("redis" | "rediss") => "redis",
-        Some("arn") if address.split(':').nth(2) == Some("sns") => "sns",
-        _ if address.contains("endpoint=sb://") => "servicebus",
-        _ if address == "-" || is_file(&address, &JSONL_ENDINGS) => "jsonl",
-        _ => return None,
-    })
+    let fitting = list_address_forms().into_iter().filter(|(form, _)| has_form(&address, *form));
+    fitting.min().map(|(_, kind)| kind)
 }
 
-/// Returns the name of the setting that takes a kind's address.
-pub(super) fn name_setting(kind: &str) -> &'static str {
-    match kind {
-        "nats" | "rabbitmq" | "rabbitmq-stream" => "servers",
-        "kafka" => "brokers",
-        "servicebus" => "connection_string",
-        "sqs" => "queue_url",
-        "sns" => "topic_arn",
-        "jsonl" => "path",
-        _ => "url",
-    }
-}
-
-/// Returns the address in the spelling that the kind's adapter reads.
-pub(super) fn respell(kind: &str, address: &str) -> String {
-    let rest = address.trim_start_matches("jdbc:").split_once(':').unwrap_or_default().1;
-    match (kind, find_scheme(&address.to_ascii_lowercase())) {
-        ("kafka", _) => address.replace("kafka://", "").trim_end_matches('/').to_owned(),
-        ("sqlite", Some("sqlite" | "sqlite3")) => format!("sqlite:{rest}"),
-        ("sqlite" | "jsonl", Some("file")) if !rest.starts_with('/') => rest.to_owned(),
-        ("sqlite" | "jsonl", Some("file")) => {
-            let path = Url::parse(address).ok().and_then(|url| url.to_file_path().ok());
-            path.map_or(rest.trim_start_matches("//").to_owned(), |path| path.display().to_string())
+/// Returns whether an address in lower case has this form.
+fn has_form(address: &str, form: AddressForm) -> bool {
+    let scheme = find_scheme(address).unwrap_or_default();
+    let is_http = ["http", "https"].contains(&scheme);
+    let host = find_host(address);
+    match form {
+        AddressForm::AwsEndpoint(labels) => {
+            let is_aws = host.contains(".amazonaws.com") || host.ends_with(".api.aws");
+            is_http && is_aws && host.split('.').any(|label| labels.contains(&label))
         }
-        ("sqlite", _) => find_data_source(address).unwrap_or(address).to_owned(),
-        _ => address.to_owned(),
+        AddressForm::HttpExcept(ending) => is_http && !host.ends_with(ending),
+        AddressForm::Scheme(schemes) => schemes.contains(&scheme),
+        AddressForm::Arn(service) => scheme == "arn" && address.split(':').nth(2) == Some(service),
+        AddressForm::Containing(part) => address.contains(part),
+        AddressForm::Exactly(text) => address == text,
+        AddressForm::File(endings) => is_file(address, endings),
     }
+}
+
+/// Returns a destination's address in the spelling that its adapter reads.
+///
+/// # Errors
+/// When the adapter refuses the address.
+pub(super) fn respell_sink(profile: &SinkProfile, address: &str) -> Result<String, &'static str> {
+    let takes_file = profile.address_forms.iter().any(|form| matches!(form, AddressForm::File(_)));
+    let path = find_file_path(address).filter(|_| takes_file);
+    (profile.respell)(path.as_deref().unwrap_or(address))
+}
+
+/// Returns a database's address in the spelling that the kind's adapter reads.
+pub(super) fn respell_source(kind: &str, address: &str) -> String {
+    if kind != "sqlite" {
+        return address.to_owned();
+    }
+    if matches!(find_scheme(&address.to_ascii_lowercase()), Some("sqlite" | "sqlite3")) {
+        return format!("sqlite:{}", strip_scheme(address));
+    }
+    let path = find_file_path(address);
+    path.unwrap_or_else(|| find_data_source(address).unwrap_or(address).to_owned())
+}
+
+fn strip_scheme(address: &str) -> &str {
+    address.trim_start_matches("jdbc:").split_once(':').unwrap_or_default().1
+}
+
+/// Returns the path that a `file:` URL names.
+fn find_file_path(address: &str) -> Option<String> {
+    if find_scheme(&address.to_ascii_lowercase()) != Some("file") {
+        return None;
+    }
+    let rest = strip_scheme(address);
+    if !rest.starts_with('/') {
+        return Some(rest.to_owned());
+    }
+    let path = Url::parse(address).ok().and_then(|url| url.to_file_path().ok());
+    Some(path.map_or(rest.trim_start_matches("//").to_owned(), |path| path.display().to_string()))
 }
 
 /// Returns whether the address has a password, an unknown parameter, or what looks like a token.
-pub(super) fn can_hold_secret(kind: &str, address: &str) -> bool {
+/// `profile` is that of a sink, and says where its tokens may stand.
+pub(super) fn can_hold_secret(profile: Option<&SinkProfile>, address: &str) -> bool {
     let rest = address.split_once("://").map_or(address, |(_, rest)| rest);
-    // These kinds take a token in place of the user's name.
-    let takes_token = ["webhook", "nats", "redis", "kafka"].contains(&kind);
+    let takes_token = profile.is_some_and(|sink| sink.has_token_in_login);
     let has_login =
         rest.rsplit_once('@').is_some_and(|(user, _)| takes_token || user.contains(':'));
     let has_parameter = address.rsplit('=').skip(1).any(|before| {
@@ -175,7 +195,7 @@ pub(super) fn can_hold_secret(kind: &str, address: &str) -> bool {
             || (word.len() >= LONG_TOKEN_CHARS && word.contains(char::is_uppercase))
     };
     let has_token = rest.contains('?') || rest.split('/').skip(1).any(is_token);
-    has_login || has_parameter || (kind == "webhook" && has_token)
+    has_login || has_parameter || (has_token && profile.is_some_and(|sink| sink.has_token_in_path))
 }
 
 /// Returns whether a URL plainly names this host or one in a private network.
@@ -235,9 +255,14 @@ mod tests {
 
     #[test]
     fn an_address_gets_the_spelling_of_its_adapter() {
-        assert_eq!(respell("kafka", "kafka://a:1,kafka://b:2/"), "a:1,b:2");
-        assert_eq!(respell("sqlite", "jdbc:sqlite:shop.db"), "sqlite:shop.db");
-        assert_eq!(respell("sqlite", "file:./dev.db"), "./dev.db");
-        assert_eq!(respell("sqlite", "Cache=Shared; DataSource = My shop.db;"), "My shop.db");
+        if let Some(kafka) = postrider_kinds::find_sink_profile("kafka") {
+            assert_eq!(respell_sink(&kafka, "kafka://a:1,kafka://b:2/").unwrap(), "a:1,b:2");
+        }
+        assert_eq!(respell_source("sqlite", "jdbc:sqlite:shop.db"), "sqlite:shop.db");
+        assert_eq!(respell_source("sqlite", "file:./dev.db"), "./dev.db");
+        assert_eq!(
+            respell_source("sqlite", "Cache=Shared; DataSource = My shop.db;"),
+            "My shop.db"
+        );
     }
 }

@@ -17,6 +17,7 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{Sampler, SdkTracer, SdkTracerProvider, Span};
 use postrider_core::{Capabilities, Outcome, Publish, Record, Sink, TraceContext};
 use postrider_host::config::{SpanRelation, TraceConfig};
+use postrider_kinds::find_sink_profile;
 
 use super::post::build_client;
 
@@ -44,11 +45,10 @@ pub(super) fn build_provider(
         .build())
 }
 
-/// Returns the `messaging.system` name that OpenTelemetry's semantic conventions give to a kind of
-/// sink. A kind that they do not list keeps Postrider's name.
+/// Returns the `messaging.system` that a kind of sink declares. A program's own kind keeps its
+/// name.
 pub(super) fn name_system(kind: &str) -> &str {
-    let names = [("rabbitmq-stream", "rabbitmq"), ("sqs", "aws_sqs"), ("sns", "aws.sns")];
-    names.into_iter().find(|(ours, _)| *ours == kind).map_or(kind, |(_, theirs)| theirs)
+    find_sink_profile(kind).map_or(kind, |profile| profile.messaging_system)
 }
 
 /// Wraps a sink and records each delivery as a span.
