@@ -1,9 +1,9 @@
-//! The addresses of the sinks, for a build that lacks their adapters.
+//! What the sinks declare about themselves, for a build that lacks their adapters.
 //!
 //! Such a build cannot ask the adapter. Yet `config new` must name the missing feature, and must
 //! not take a queue's URL for a webhook's.
 //!
-//! Invariant: each row equals the forms that its adapter declares. A test compares them.
+//! Invariant: each row equals what its adapter declares. A test compares them.
 
 use postrider_adapter::AddressForm::{
     self, Arn, AwsEndpoint, Containing, Exactly, File, HttpExcept, Scheme,
@@ -22,5 +22,16 @@ pub(crate) fn list_forms(kind: &str) -> &'static [AddressForm] {
         "sns" => &[Arn("sns")],
         "jsonl" => &[Exactly("-"), File(&[".jsonl", ".ndjson"])],
         _ => &[],
+    }
+}
+
+/// Returns the name in traces of a released kind, if it differs from the kind's own. A program can
+/// use such a sink's crate without this table's feature.
+pub(crate) fn find_messaging_system(kind: &str) -> Option<&'static str> {
+    match kind {
+        "rabbitmq-stream" => Some("rabbitmq"),
+        "sqs" => Some("aws_sqs"),
+        "sns" => Some("aws.sns"),
+        _ => None,
     }
 }

@@ -57,6 +57,14 @@ pub fn find_sink_profile(name: &str) -> Option<SinkProfile> {
     KINDS.sinks.iter().find(|kind| kind.name == name)?.adapter?.profile()
 }
 
+/// Returns a kind's `messaging.system` in traces. A program's own kind keeps its name. Not public
+/// API.
+#[doc(hidden)]
+pub fn name_messaging_system(kind: &str) -> &str {
+    let declared = find_sink_profile(kind).map(|profile| profile.messaging_system);
+    declared.or_else(|| absent::find_messaging_system(kind)).unwrap_or(kind)
+}
+
 /// Returns each form of a sink's address with its kind, also for the kinds that this build lacks.
 /// Not public API.
 #[doc(hidden)]
@@ -85,6 +93,9 @@ mod tests {
             let has_key = adapter.keys().iter().any(|key| key.name == profile.address_key);
             assert!(has_key, "{name} has no setting {}", profile.address_key);
             assert!(!profile.messaging_system.is_empty(), "{name} has no name for the traces");
+            if let Some(copy) = absent::find_messaging_system(name) {
+                assert_eq!(profile.messaging_system, copy, "{name} differs from absent.rs");
+            }
         }
     }
 }

@@ -18,10 +18,11 @@ use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
 use postrider_core::Sink;
 use postrider_host::config::TraceConfig;
 use postrider_host::control::read_host_name;
+use postrider_kinds::name_messaging_system;
 
 use self::logs::LogLayer;
 use self::post::ExportThread;
-use self::traces::{TracedSink, name_system};
+use self::traces::TracedSink;
 use crate::metrics::Metrics;
 
 /// How long the end of the process waits for the last metrics and log lines.
@@ -66,7 +67,8 @@ impl Exporters {
         let Some((tracer, (_, trace))) = self.find_tracer().zip(self.traces.as_ref()) else {
             return sink;
         };
-        let system = if trace.broker_as_system { name_system(kind) } else { "postrider" }.into();
+        let system =
+            if trace.broker_as_system { name_messaging_system(kind) } else { "postrider" }.into();
         let relation = trace.relation;
         Arc::new(TracedSink { sink, name: name.to_owned(), system, tracer, relation })
     }

@@ -17,7 +17,6 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{Sampler, SdkTracer, SdkTracerProvider, Span};
 use postrider_core::{Capabilities, Outcome, Publish, Record, Sink, TraceContext};
 use postrider_host::config::{SpanRelation, TraceConfig};
-use postrider_kinds::find_sink_profile;
 
 use super::post::build_client;
 
@@ -43,12 +42,6 @@ pub(super) fn build_provider(
         .with_resource(resource)
         .with_sampler(sampler)
         .build())
-}
-
-/// Returns the `messaging.system` that a kind of sink declares. A program's own kind keeps its
-/// name.
-pub(super) fn name_system(kind: &str) -> &str {
-    find_sink_profile(kind).map_or(kind, |profile| profile.messaging_system)
 }
 
 /// Wraps a sink and records each delivery as a span.
