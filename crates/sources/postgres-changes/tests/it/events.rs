@@ -32,7 +32,7 @@ async fn each_operation_has_its_event() {
             SAVEPOINT s; INSERT INTO items VALUES (9); ROLLBACK TO s;
             UPDATE items SET n = NULL; DELETE FROM items; TRUNCATE items";
         fixture.sql.run(sql).await;
-        let xid: u64 = fixture.sql.read("pg_current_xact_id()").await.parse().unwrap();
+        let xid: u64 = fixture.sql.read("pg_current_xact_id()::xid").await.parse().unwrap();
         fixture.sql.run("COMMIT").await;
         let entries = consumer.take_entries(4).await;
         let parts = ["op", "key", "before", "after", "unchanged", "order"];
