@@ -9,16 +9,16 @@ mod exit;
 mod failpoints;
 mod output;
 mod platform;
+mod report;
 mod signals;
 mod systemd;
 
 use std::path::Path;
 use std::process::ExitCode;
 
-use postrider_adapter::text::escape;
 use postrider_host::config::{LogFormat, Requirement, read_text};
 use postrider_kinds::KINDS;
-use postrider_settings::{Problems, find_choice};
+use postrider_settings::find_choice;
 use postrider_telemetry::logging;
 
 use crate::output::Output;
@@ -36,7 +36,7 @@ fn main() -> ExitCode {
         Ok(code) => code,
         Err(error) if output::is_reader_gone(&error) => ExitCode::SUCCESS,
         Err(error) => {
-            report(&error);
+            report::report_error(&error);
             exit::to_exit_number(&error).into()
         }
     }
@@ -69,28 +69,4 @@ fn find_log_format(file: &Path) -> Option<LogFormat> {
     let document: toml::Table = read_text(file, Requirement::Source).ok()?.parse().ok()?;
     let format = document.get("log")?.get("format")?.as_str()?;
     find_choice(format, ["json"]).map(|_| LogFormat::Json)
-}
-
-/// Prints the error and its causes in the log's format. As text, each layer has a line.
-fn report(error: &anyhow::Error) {
-    let mut layers: Vec<String> = error.chain().map(ToString::to_string).collect();
-    // Drivers often repeat a cause with an error number added. Keep only the longer text.
-    for index in (1..layers.len()).rev() {
-        if layers[index].contains(layers[index - 1].as_str()) && index > 1 {
-            layers.remove(index - 1);
-        }
-    }
-    let mut whole = String::new();
-    for (depth, text) in layers.iter().enumerate() {
-        let label = if depth == 0 { "error" } else { "  because" };
-        // Only a list of configuration problems has line breaks of our own. Other line breaks are
-        // escaped, because a server's message could use them to forge a line.
-        let is_list = error.is::<Problems>();
-        let lines: Vec<_> = text.split(|c| is_list && c == '\n').map(escape).collect();
-        whole += &format!("{label}: {}\n", lines.join("\n"));
-    }
-    if let Some(code) = postrider_host::error::find_code(error) {
-        whole += &format!("  see: postrider explain {}\n", code.id);
-    }
-    logging::report_error(error, &whole);
 }

@@ -55,6 +55,7 @@ fn check(file: &Path, name: Option<&str>, lookup: Lookup) -> Result<(Deployment,
     if lookup == Lookup::Resolve {
         deployment.check_sinks()?;
     }
+    // A fleet's members have files of their own, which loading has not checked.
     let content = match &deployment {
         Deployment::Single(config) => {
             let sinks = Vec::from_iter(config.sinks.iter().map(|sink| sink.options.name.as_str()));

@@ -7,17 +7,16 @@ use std::process::ExitCode;
 use anyhow::{Result, bail};
 use postrider_adapter::text::{escape, format_time};
 use postrider_core::ConsumerName;
-use postrider_host::config::{Config, Deployment, Requirement};
+use postrider_host::config::{Config, Requirement};
 use postrider_host::control::Operator;
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::open;
 use postrider_host::partitions::read_standing;
 use postrider_host::rename::Rename;
-use serde_json::json;
+use serde_json::{Value as Json, json};
 
-use super::dead_letters::confirm;
-use super::fleet::action::{Action, Effect, Mode};
-use super::fleet::outcome::Outcome;
+use super::action::{Action, Effect, Mode, Turn};
+use super::outcome::{CommandResult, Outcome};
 use super::prepare::{block_on, load_members, load_selected, require_single};
 use super::status::progress_to_json;
 use crate::args::{
@@ -61,24 +60,36 @@ async fn clear_loss(config: &Config, name: &ConsumerName) -> Result<Outcome> {
 
 fn run_list(global: &GlobalArgs, selection: &SelectionArgs, output: Output) -> Result<ExitCode> {
     let deployment = load_members(global, selection, Requirement::Source)?;
-    let Deployment::Single(config) = &deployment else {
-        let action = Action::for_list(selection, "checkpoint", &HEADING);
-        let work = async |config: &Config, _: Mode| list(config).await;
-        return action.run(&deployment, output, work);
-    };
-    let Outcome { rows, document, .. } = block_on(list(config))?;
-    if output.json {
-        output.print_json(&document)?;
-    } else if rows.is_empty() {
-        let text = "there are no consumers yet; a sink is listed after its first checkpoint";
-        output.print_line(text)?;
-    } else {
-        output.print_table(&HEADING, &rows)?;
-    }
-    Ok(ExitCode::SUCCESS)
+    let action = Action::for_list(selection, "checkpoint", &HEADING);
+    action.run(&deployment, output, async |config: &Config, _: Turn| list(config).await)
 }
 
-async fn list(config: &Config) -> Result<Outcome> {
+/// The checkpoints of one database.
+struct Listing {
+    rows: Vec<Vec<Cell>>,
+    document: Json,
+}
+
+impl CommandResult for Listing {
+    fn print(self, output: Output) -> Result<ExitCode> {
+        if output.json {
+            output.print_json(&self.document)?;
+        } else if self.rows.is_empty() {
+            let text = "there are no consumers yet; a sink is listed after its first checkpoint";
+            output.print_line(text)?;
+        } else {
+            output.print_table(&HEADING, &self.rows)?;
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+
+    fn into_outcome(self) -> Outcome {
+        let Self { rows, document } = self;
+        Outcome { count: rows.len() as u64, rows, document, ..Outcome::default() }
+    }
+}
+
+async fn list(config: &Config) -> Result<Listing> {
     let opened = open(config).await?;
     let standing = read_standing(&opened).await.source_context("read checkpoints")?;
     let progress = &standing.whole;
@@ -95,8 +106,28 @@ async fn list(config: &Config) -> Result<Outcome> {
             Cell::plain(if one.ended { "ended" } else { "" }),
         ]
     }));
-    let document = json!({ "consumers": list });
-    Ok(Outcome { count: rows.len() as u64, rows, document, ..Outcome::default() })
+    Ok(Listing { rows, document: json!({ "consumers": list }) })
+}
+
+/// The renaming or removal of the consumer `name` in one database.
+struct Change<'a> {
+    name: &'a ConsumerName,
+    outcome: Outcome,
+}
+
+impl CommandResult for Change<'_> {
+    /// One of several databases may lack the consumer. If the only one does, that is an error.
+    fn print(self, output: Output) -> Result<ExitCode> {
+        if self.outcome.count == 0 {
+            let name = escape(self.name.as_str());
+            bail!("there is no consumer {name}; see postrider consumers list");
+        }
+        self.outcome.print(output)
+    }
+
+    fn into_outcome(self) -> Outcome {
+        self.outcome
+    }
 }
 
 fn run_rename(global: &GlobalArgs, args: &RenameConsumerArgs, output: Output) -> Result<ExitCode> {
@@ -106,17 +137,11 @@ fn run_rename(global: &GlobalArgs, args: &RenameConsumerArgs, output: Output) ->
     }
     let mode = Mode::from_flag(*dry_run);
     let deployment = load_members(global, selection, Requirement::Source)?;
-    let work = async |config: &Config, mode: Mode| rename(config, Rename { old, new }, mode).await;
-    let Deployment::Single(config) = &deployment else {
-        let verb = ["rename", "renamed"];
-        let action = Action::new(selection, Effect::Harmless, mode, verb, "consumer");
-        return action.run(&deployment, output, work);
-    };
-    let outcome = block_on(work(config, mode))?;
-    if outcome.count == 0 {
-        bail!("there is no consumer {}; see postrider consumers list", escape(old.as_str()));
-    }
-    outcome.print(output)
+    let action = Action::new(selection, Effect::Harmless, mode, ["rename", "renamed"], "consumer");
+    action.run(&deployment, output, async |config: &Config, turn: Turn| {
+        let outcome = rename(config, Rename { old, new }, turn.mode).await?;
+        Ok(Change { name: old, outcome })
+    })
 }
 
 /// Renames the consumer. The outcome's count is 0 if the database has no such consumer.
@@ -144,28 +169,22 @@ fn run_remove(global: &GlobalArgs, args: &RemoveConsumerArgs, output: Output) ->
     let mode = Mode::from_flag(args.dry_run);
     let deployment = load_members(global, selection, Requirement::Source)?;
     let shown = escape(name.as_str());
-    if let Deployment::Single(config) = &deployment {
-        let question =
-            format!("permanently remove consumer {shown} with its checkpoints and dead letters?");
-        confirm(&question, args.yes || args.dry_run)?;
-        let outcome = block_on(remove(config, name, mode))?;
-        if outcome.count == 0 {
-            bail!("there is no consumer {shown}; see postrider consumers list");
-        }
-        return outcome.print(output);
-    }
+    let verb = ["permanently remove", "removed"];
+    let effect = Effect::Drastic { yes: args.yes };
+    let mut action = Action::new(selection, effect, mode, verb, "consumer");
+    action.question =
+        Some(format!("permanently remove consumer {shown} with its checkpoints and dead letters?"));
     // The store refuses to remove a consumer only while it runs, and a sleeping member's sinks do
     // not run.
     if deployment.configs().iter().any(|config| config.has_consumer(name)) {
-        bail!(Usage(format!(
+        action.refusal_for_several = Some(format!(
             "{shown} is still in the configuration; remove it there first, or add --member or \
              --route"
-        )));
+        ));
     }
-    let verb = ["permanently remove", "removed"];
-    let action = Action::new(selection, Effect::Drastic { yes: args.yes }, mode, verb, "consumer");
-    let work = async |config: &Config, mode: Mode| remove(config, name, mode).await;
-    action.run(&deployment, output, work)
+    action.run(&deployment, output, async |config: &Config, turn: Turn| {
+        Ok(Change { name, outcome: remove(config, name, turn.mode).await? })
+    })
 }
 
 /// Removes the consumer. The outcome's count is 0 if the database has no such consumer.

@@ -23,10 +23,11 @@ use postrider_settings::Lookup;
 use serde_json::{Value as Json, json};
 use tokio::time::Instant;
 
-use super::dead_letters::{confirm, has_terminal};
-use super::fleet::action::{Action, Effect, Mode, TIMEOUT};
+use super::action::{Action, Effect, Mode, TIMEOUT, Turn};
+use super::confirm::{confirm, has_terminal};
+use super::control_list::print_controls;
 use super::fleet::drain::end_drain;
-use super::fleet::outcome::Outcome;
+use super::outcome::{CommandResult, Outcome};
 use super::pause::{self, Verb};
 use super::prepare::{
     block_on, find_control, load_file, load_members, load_selected, require_single,
@@ -58,98 +59,56 @@ pub(super) fn run(
         }
         _ => load_selected(global, Requirement::Source)?,
     };
-    if let Deployment::Single(config) = deployment {
-        return run_on_one(*config, command, output);
-    }
     // A fleet's relays coordinate through a separate control database, so commands about relays go
     // there and not to a member's database.
-    match (&command, find_control(&deployment)?) {
-        (ControlCommand::Pause(args), _) => {
-            pause::run_on_members(Verb::Pause, &deployment, args, output)
+    let control = find_control(&deployment)?;
+    let for_relays = |deployment| match &control {
+        Some(control) => Deployment::Single(Box::new(control.clone())),
+        None => deployment,
+    };
+    match command {
+        ControlCommand::Pause(args) => pause::run(Verb::Pause, &deployment, &args, output),
+        ControlCommand::Resume { relay: None, args } => {
+            pause::run(Verb::Resume, &deployment, &args, output)
         }
-        (ControlCommand::Resume { relay: None, args }, _) => {
-            pause::run_on_members(Verb::Resume, &deployment, args, output)
-        }
-        (ControlCommand::Resume { relay: Some(relay), args }, control) => {
-            let ended = block_on(end_drain(&deployment, control.as_ref(), relay, args))?;
+        ControlCommand::Resume { relay: Some(relay), args } => {
+            let ended = block_on(end_drain(&deployment, control.as_ref(), &relay, &args))?;
             print_controls("resumed", &ended, output).map(|()| ExitCode::SUCCESS)
         }
-        (
-            ControlCommand::Drain { .. }
-            | ControlCommand::Reload { .. }
-            | ControlCommand::History { .. },
-            Some(control),
-        ) => run_on_one(control, command, output),
-        (ControlCommand::Reload { wait, why }, None) => {
-            reload_members(&deployment, wait.timeout, why.reason.as_deref(), output)
+        ControlCommand::Reload { wait, why } => {
+            reload(&for_relays(deployment), wait.timeout, why.reason.as_deref(), output)
         }
-        (ControlCommand::History { limit }, None) => print_histories(&deployment, *limit, output),
-        _ => run_on_one(require_single(deployment)?, command, output),
+        ControlCommand::History { limit } => print_history(&for_relays(deployment), limit, output),
+        ControlCommand::Drain { relay, wait, why } => {
+            run_on_one(for_relays(deployment), async |opened, config| {
+                let operator = Operator::from_local_user(opened, config, why.reason.as_deref());
+                drain(&operator, relay, wait.timeout, output).await
+            })
+        }
+        ControlCommand::Skip { sink, partition, position, reason } => {
+            run_on_one(deployment, async |opened, config| {
+                let operator = Operator::from_local_user(opened, config, Some(&reason));
+                let skip = operator.skip(sink.as_ref(), &partition, &position).await?;
+                print_controls("skipping", &[skip], output)
+            })
+        }
+        ControlCommand::Partitions(command) => run_on_one(deployment, async |opened, config| {
+            let by = |reason: Option<String>| {
+                Operator::from_local_user(opened, config, reason.as_deref())
+            };
+            change_partitions(by, command, output).await
+        }),
     }
 }
 
-fn run_on_one(config: Config, command: ControlCommand, output: Output) -> Result<ExitCode> {
-    // All members share one configuration file. A reload for one member is therefore also requested
-    // in the control database, where it reaches every relay.
-    let is_reload = matches!(command, ControlCommand::Reload { .. });
-    let of_fleet = if is_reload && config.member().is_some() && config.file.is_file() {
-        find_control(&load_file(&config.file, None, Requirement::Source, Lookup::Resolve)?)?
-    } else {
-        None
-    };
-    block_on(async {
-        let opened = open(&config).await?;
-        let by =
-            |reason: Option<String>| Operator::from_local_user(&opened, &config, reason.as_deref());
-        match command {
-            ControlCommand::Pause(args) => {
-                pause::run(Verb::Pause, &by(args.why.reason.clone()), &args, output).await?;
-            }
-            ControlCommand::Resume { relay: Some(relay), args } => {
-                let was_drained = by(args.why.reason).resume_relay(&relay).await?;
-                let ended =
-                    was_drained.then_some(Control::Drain { group: config.group.clone(), relay });
-                print_controls("resumed", ended.as_slice(), output)?;
-            }
-            ControlCommand::Resume { args, .. } => {
-                pause::run(Verb::Resume, &by(args.why.reason.clone()), &args, output).await?;
-            }
-            ControlCommand::Skip { sink, partition, position, reason } => {
-                let skip = by(Some(reason)).skip(sink.as_ref(), &partition, &position).await?;
-                print_controls("skipping", &[skip], output)?;
-            }
-            ControlCommand::Drain { relay, wait, why } => {
-                drain(&by(why.reason), relay, wait.timeout, output).await?;
-            }
-            ControlCommand::Partitions(command) => change_partitions(by, command, output).await?,
-            ControlCommand::Reload { wait, why } => {
-                confirm_rename(&opened, &config).await?;
-                if let Some(control) = &of_fleet {
-                    let opened = open(control).await?;
-                    let reason = why.reason.as_deref();
-                    Operator::from_local_user(&opened, control, reason).request_reload().await?;
-                }
-                return reload(&by(why.reason), wait.timeout, output).await;
-            }
-            ControlCommand::History { limit } => print_history(&by(None), limit, output).await?,
-        }
-        Ok(ExitCode::SUCCESS)
-    })
-}
-
-pub(super) fn print_controls(verb: &str, controls: &[Control], output: Output) -> Result<()> {
-    if output.json {
-        return Ok(output.print_json_line(&json!({ verb: controls }))?);
-    }
-    if controls.is_empty() {
-        output.print_line(format!(
-            "nothing was {verb}: there is no matching pause or drained relay; see postrider status"
-        ))?;
-    }
-    for control in controls {
-        output.print_line(format!("{verb}: {}", escape(&control.to_string())))?;
-    }
-    Ok(())
+/// Runs a command that has no meaning for several databases at once.
+fn run_on_one(
+    deployment: Deployment,
+    work: impl AsyncFnOnce(&OpenSource, &Config) -> Result<()>,
+) -> Result<ExitCode> {
+    let config = require_single(deployment)?;
+    block_on(async { work(&open(&config).await?, &config).await })?;
+    Ok(ExitCode::SUCCESS)
 }
 
 async fn drain(
@@ -264,47 +223,79 @@ impl Answer {
     }
 }
 
-/// Asks for a reload, and prints each relay's answer.
-async fn reload(operator: &Operator<'_>, timeout: Duration, output: Output) -> Result<ExitCode> {
-    let answers = request_reload(operator, timeout).await?;
-    for answer in &answers {
-        let result = escape(&answer.result);
-        let detail = escape(&answer.detail);
-        let style = if answer.has_failed() { TextStyle::Bad } else { TextStyle::Good };
-        let text = match &answer.relay {
-            Some(id) => {
-                format!("{}: {}: {detail}", escape(id.as_str()), output.paint(style, result))
-            }
-            None => format!("{result}: {detail}"),
-        };
-        output.print_result(&answer.to_json(), &text)?;
+/// The answers of one database's relays.
+struct Answers(Vec<Answer>);
+
+impl Answers {
+    fn has_failed(&self) -> bool {
+        self.0.iter().any(Answer::has_failed)
     }
-    Ok(if answers.iter().any(Answer::has_failed) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-/// Asks for a reload in every route or member, because their relays have no database in common.
-fn reload_members(
+impl CommandResult for Answers {
+    fn print(self, output: Output) -> Result<ExitCode> {
+        for answer in &self.0 {
+            let result = escape(&answer.result);
+            let detail = escape(&answer.detail);
+            let style = if answer.has_failed() { TextStyle::Bad } else { TextStyle::Good };
+            let text = match &answer.relay {
+                Some(id) => {
+                    format!("{}: {}: {detail}", escape(id.as_str()), output.paint(style, result))
+                }
+                None => format!("{result}: {detail}"),
+            };
+            output.print_result(&answer.to_json(), &text)?;
+        }
+        Ok(if self.has_failed() { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    }
+
+    fn into_outcome(self) -> Outcome {
+        let texts = self.0.iter().map(|one| format!("{}: {}", one.result, one.detail));
+        Outcome {
+            count: 1,
+            has_failed: self.has_failed(),
+            summary: Vec::from_iter(texts).join("; "),
+            document: json!({ "answers": Vec::from_iter(self.0.iter().map(Answer::to_json)) }),
+            ..Outcome::default()
+        }
+    }
+}
+
+/// Asks for a reload in every database, and prints each relay's answer.
+fn reload(
     deployment: &Deployment,
     timeout: Duration,
     reason: Option<&str>,
     output: Output,
 ) -> Result<ExitCode> {
+    let of_fleet = find_members_control(deployment)?;
     let all = SelectionArgs::select_all(Some(timeout.saturating_add(TIMEOUT)));
     let verb = ["request", "requested"];
     let action = Action::new(&all, Effect::Harmless, Mode::Apply, verb, "reload");
-    action.run(deployment, output, async |config: &Config, _: Mode| {
+    action.run(deployment, output, async |config: &Config, turn: Turn| {
         let opened = open(config).await?;
+        if turn.is_alone {
+            confirm_rename(&opened, config).await?;
+        }
+        // All members share one configuration file. A reload for one member is therefore also
+        // requested in the control database, where it reaches every relay.
+        if let Some(control) = &of_fleet {
+            let opened = open(control).await?;
+            Operator::from_local_user(&opened, control, reason).request_reload().await?;
+        }
         let operator = Operator::from_local_user(&opened, config, reason);
-        let answers = request_reload(&operator, timeout).await?;
-        let texts = answers.iter().map(|one| format!("{}: {}", one.result, one.detail));
-        Ok(Outcome {
-            count: 1,
-            has_failed: answers.iter().any(Answer::has_failed),
-            summary: Vec::from_iter(texts).join("; "),
-            document: json!({ "answers": Vec::from_iter(answers.iter().map(Answer::to_json)) }),
-            ..Outcome::default()
-        })
+        request_reload(&operator, timeout).await.map(Answers)
     })
+}
+
+/// Returns the fleet's control database, if `--member` has selected one of its members.
+fn find_members_control(deployment: &Deployment) -> Result<Option<Config>> {
+    match deployment {
+        Deployment::Single(config) if config.member().is_some() && config.file.is_file() => {
+            find_control(&load_file(&config.file, None, Requirement::Source, Lookup::Resolve)?)
+        }
+        _ => Ok(None),
+    }
 }
 
 /// Asks for a reload, and waits for the answers of the group's relays.
@@ -366,35 +357,43 @@ async fn read_history(
     }
 }
 
-async fn print_history(operator: &Operator<'_>, limit: usize, output: Output) -> Result<()> {
-    let entries = read_history(operator, 0, limit).await?;
-    if output.json {
-        for entry in &entries {
-            output.print_json_line(&entry_to_json(entry))?;
-        }
-    } else if entries.is_empty() {
-        output.print_line("the history is empty")?;
-    } else {
-        output.print_table(&HISTORY_HEADING, &Vec::from_iter(entries.iter().map(format_entry)))?;
-    }
-    Ok(())
-}
-
-/// Prints at most `limit` entries of each route's or member's history.
-fn print_histories(deployment: &Deployment, limit: usize, output: Output) -> Result<ExitCode> {
+/// Prints at most `limit` entries of each database's history.
+fn print_history(deployment: &Deployment, limit: usize, output: Output) -> Result<ExitCode> {
     let selection = SelectionArgs::select_all(None);
     let action = Action::for_list(&selection, "action", &HISTORY_HEADING);
-    action.run(deployment, output, async |config: &Config, _: Mode| {
+    action.run(deployment, output, async |config: &Config, _: Turn| {
         let opened = open(config).await?;
         let operator = Operator::from_local_user(&opened, config, None);
-        let entries = read_history(&operator, 0, limit).await?;
-        Ok(Outcome {
-            count: entries.len() as u64,
-            rows: entries.iter().map(format_entry).collect(),
-            document: json!({ "entries": Vec::from_iter(entries.iter().map(entry_to_json)) }),
-            ..Outcome::default()
-        })
+        read_history(&operator, 0, limit).await.map(Entries)
     })
+}
+
+/// The newest entries of one database's history.
+struct Entries(Vec<HistoryEntry>);
+
+impl CommandResult for Entries {
+    fn print(self, output: Output) -> Result<ExitCode> {
+        if output.json {
+            for entry in &self.0 {
+                output.print_json_line(&entry_to_json(entry))?;
+            }
+        } else if self.0.is_empty() {
+            output.print_line("the history is empty")?;
+        } else {
+            let rows = Vec::from_iter(self.0.iter().map(format_entry));
+            output.print_table(&HISTORY_HEADING, &rows)?;
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+
+    fn into_outcome(self) -> Outcome {
+        Outcome {
+            count: self.0.len() as u64,
+            rows: self.0.iter().map(format_entry).collect(),
+            document: json!({ "entries": Vec::from_iter(self.0.iter().map(entry_to_json)) }),
+            ..Outcome::default()
+        }
+    }
 }
 
 fn entry_to_json(entry: &HistoryEntry) -> Json {

@@ -2,22 +2,21 @@
 //!
 //! Invariant: payloads are shown only with `--payload`, and `skip` and `drop` need confirmation.
 
-use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use postrider_adapter::text::{escape, format_time};
 use postrider_core::{
     DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState, Entry, Evidence, FailedAttempt,
 };
-use postrider_host::config::{Config, Deployment, Requirement};
+use postrider_host::config::{Config, Requirement};
 use postrider_host::control::{Operator, SettleAction};
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::open;
 use serde_json::{Value as Json, json};
 
-use super::fleet::action::{Action, Effect, Mode};
-use super::fleet::outcome::Outcome;
+use super::action::{Action, Effect, Mode, Turn};
+use super::outcome::{CommandResult, Outcome};
 use super::prepare::{block_on, load_members, load_source_config};
 use super::tail::{headers_to_json, insert_payload};
 use crate::args::{DeadLettersCommand, GlobalArgs, ListArgs, SettleArgs};
@@ -68,49 +67,15 @@ fn run_settle(
     };
     let mode = Mode::from_flag(args.dry_run);
     let reason = args.reason.as_deref();
-    if let Deployment::Single(config) = &deployment {
-        if effect == drastic && mode == Mode::Apply {
-            confirm(&format!("{} the matching dead letters?", words[0]), args.yes)?;
-        }
-        return block_on(settle(config, verb, &filter, reason, mode))?.print(output);
-    }
+    let mut action = Action::new(&args.selection, effect, mode, words, "dead letter");
+    action.question = Some(format!("{} the matching dead letters?", words[0]));
     if !filter.ids.is_empty() {
         let text = "each database numbers its own dead letters, so --id needs --member or --route";
-        return Err(Usage(text.to_owned()).into());
+        action.refusal_for_several = Some(text.to_owned());
     }
-    let action = Action::new(&args.selection, effect, mode, words, "dead letter");
-    action.run(&deployment, output, async |config: &Config, mode: Mode| {
-        settle(config, verb, &filter, reason, mode).await
+    action.run(&deployment, output, async |config: &Config, turn: Turn| {
+        settle(config, verb, &filter, reason, turn.mode).await
     })
-}
-
-/// Returns whether there is a terminal on which a person can be asked.
-pub(super) fn has_terminal() -> bool {
-    std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
-}
-
-/// Asks for confirmation, unless `yes` is set. Without a terminal, `yes` is required.
-///
-/// # Errors
-/// When the answer is not yes, or there is no terminal to ask on.
-pub(super) fn confirm(question: &str, yes: bool) -> Result<()> {
-    if yes {
-        return Ok(());
-    }
-    if !has_terminal() {
-        let text = format!(
-            "cannot ask for confirmation without a terminal; add --yes to confirm this: {question}"
-        );
-        return Err(Usage(text).into());
-    }
-    eprint!("{question} [y/N] ");
-    std::io::stderr().flush().context("ask for confirmation")?;
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer).context("read the answer")?;
-    if !matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes") {
-        bail!("nothing was changed");
-    }
-    Ok(())
 }
 
 /// The number of dead letters in one read. It is small, because each includes its payload.
@@ -121,28 +86,56 @@ const MORE: &str = "there are more dead letters; raise --limit to see them";
 
 fn run_list(global: &GlobalArgs, args: &ListArgs, output: Output) -> Result<ExitCode> {
     let deployment = load_members(global, &args.selection, Requirement::Source)?;
-    if let Deployment::Single(config) = &deployment {
-        block_on(list(config, args, output))?;
-        return Ok(ExitCode::SUCCESS);
-    }
     let action = Action::for_list(&args.selection, "dead letter", &HEADING);
-    action.run(&deployment, output, async |config: &Config, _: Mode| {
+    action.run(&deployment, output, async |config: &Config, turn: Turn| {
         let mut rows = Vec::new();
-        let mut letters = Vec::new();
-        let collect = |letter: &DeadLetter| -> Result<()> {
+        let mut documents = Vec::new();
+        let take = |letter: &DeadLetter| -> Result<()> {
+            if output.json && turn.is_alone {
+                // Each line is printed at once, so that a long list needs no memory.
+                return Ok(output.print_json_line(&dead_letter_to_json(letter, false))?);
+            }
             rows.push(build_row(letter));
-            letters.extend(output.json.then(|| dead_letter_to_json(letter, false)));
+            documents.extend(output.json.then(|| dead_letter_to_json(letter, false)));
             Ok(())
         };
-        let has_more = read_letters(config, args, collect).await?;
-        Ok(Outcome {
-            count: rows.len() as u64,
-            warnings: Vec::from_iter(has_more.then(|| MORE.to_owned())),
-            rows,
-            document: json!({ "deadLetters": letters }),
-            ..Outcome::default()
-        })
+        let has_more = read_letters(config, args, take).await?;
+        Ok(Listing { rows, documents, has_more })
     })
+}
+
+/// The dead letters of one database that have not been printed yet.
+struct Listing {
+    rows: Vec<Vec<Cell>>,
+    documents: Vec<Json>,
+    has_more: bool,
+}
+
+impl CommandResult for Listing {
+    fn print(self, output: Output) -> Result<ExitCode> {
+        if output.json {
+            return Ok(ExitCode::SUCCESS);
+        }
+        if self.rows.is_empty() {
+            output.print_line("no dead letters")?;
+            return Ok(ExitCode::SUCCESS);
+        }
+        output.print_table(&HEADING, &self.rows)?;
+        if self.has_more {
+            output.print_styled(TextStyle::Faint, MORE)?;
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+
+    fn into_outcome(self) -> Outcome {
+        Outcome {
+            count: self.rows.len() as u64,
+            warnings: Vec::from_iter(self.has_more.then(|| MORE.to_owned())),
+            rows: self.rows,
+            document: json!({ "deadLetters": self.documents }),
+            ..Outcome::default()
+        }
+    }
 }
 
 /// Passes at most `--limit` dead letters to `each`, oldest first. Returns whether there are more.
@@ -166,30 +159,6 @@ async fn read_letters(
         page.iter().try_for_each(&mut each)?;
     }
     Ok(!read_page(after, 1).await?.is_empty())
-}
-
-async fn list(config: &Config, args: &ListArgs, output: Output) -> Result<()> {
-    let mut rows = Vec::new();
-    let print = |letter: &DeadLetter| -> Result<()> {
-        if output.json {
-            output.print_json_line(&dead_letter_to_json(letter, false))?;
-        } else {
-            rows.push(build_row(letter));
-        }
-        Ok(())
-    };
-    let has_more = read_letters(config, args, print).await?;
-    if output.json {
-        return Ok(());
-    }
-    if rows.is_empty() {
-        return Ok(output.print_line("no dead letters")?);
-    }
-    output.print_table(&HEADING, &rows)?;
-    if has_more {
-        output.print_styled(TextStyle::Faint, MORE)?;
-    }
-    Ok(())
 }
 
 fn build_row(letter: &DeadLetter) -> Vec<Cell> {

@@ -38,6 +38,7 @@ use tokio_util::sync::CancellationToken;
 use super::prepare::run_future;
 use crate::args::DemoArgs;
 use crate::output::{Output, TextStyle, print_note};
+use crate::report::report_error;
 use crate::signals;
 
 /// The service's default address, if the port is free.
@@ -67,7 +68,7 @@ pub(super) fn run(args: &DemoArgs, output: Output) -> Result<()> {
             let shown = run_in_folder(args, Some(scratch), output);
             match (shown, remove(scratch, output)) {
                 (Err(first), Err(second)) => {
-                    crate::report(&second);
+                    report_error(&second);
                     Err(first)
                 }
                 (shown, removed) => shown.and(removed),

@@ -20,7 +20,7 @@ use serde_json::{Value as Json, json};
 use tokio::task::spawn_blocking;
 
 use super::advice::{format_finding, print_failure};
-use super::dead_letters::confirm;
+use super::confirm::confirm;
 use super::fleet;
 use super::fleet::doctor::{LEVELS, Report};
 use super::prepare::{block_on, load_selected, require_single};
@@ -40,6 +40,8 @@ pub(super) fn run(global: &GlobalArgs, args: &DoctorArgs, output: Output) -> Res
         require_sink(deployment, name)?;
     }
     let scope = Scope { sink: args.sink.as_ref(), max_transaction_age: args.transaction_age };
+    // For several databases, equal findings are merged, and the fleet itself is checked too. One
+    // database lists every check, and can be repaired.
     let config = match deployment {
         Some(several @ (Deployment::Routes(_) | Deployment::Fleet(_))) if !args.fix => {
             return block_on(fleet::doctor::run(&several, problems.as_ref(), &scope, args, output));

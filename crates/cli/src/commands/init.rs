@@ -29,6 +29,8 @@ pub(super) fn run(global: &GlobalArgs, args: &InitArgs, output: Output) -> Resul
     } else {
         load_selected(global, Requirement::Source)?
     };
+    // Both take the steps of `migrate`. A fleet also has a control database to prepare, and its
+    // exit code may allow for members that fail.
     let config = match deployment {
         Deployment::Single(config) => config,
         _ if args.take_over => {

@@ -2,11 +2,14 @@
 //!
 //! Invariant: a command opens nothing before its flags and the configuration are checked.
 
+mod action;
 mod advice;
 mod completions;
 mod config;
+mod confirm;
 mod consumers;
 mod control;
+mod control_list;
 mod dead_letters;
 #[cfg(feature = "demo-sqlite")]
 mod demo;
@@ -15,8 +18,10 @@ mod explain;
 mod fleet;
 mod init;
 mod log_status;
+mod members;
 mod migrate;
 mod new_config;
+mod outcome;
 mod pause;
 mod plan;
 mod prepare;

@@ -3,16 +3,16 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
-use postrider_core::Control;
+use postrider_core::{Control, Notice};
 use postrider_host::config::{Config, Deployment};
 use postrider_host::control::{Operator, Scope, describe_pause};
 use postrider_host::open;
 use serde_json::json;
 
+use super::action::{Action, Effect, Mode, Turn};
 use super::advice::print_advice;
-use super::control::print_controls;
-use super::fleet::action::{Action, Effect, Mode};
-use super::fleet::outcome::Outcome;
+use super::control_list::print_controls;
+use super::outcome::{CommandResult, Outcome};
 use crate::args::control::PauseArgs;
 use crate::output::Output;
 
@@ -32,30 +32,8 @@ impl Verb {
     }
 }
 
-/// Pauses or resumes in one database.
-pub(super) async fn run(
-    verb: Verb,
-    operator: &Operator<'_>,
-    args: &PauseArgs,
-    output: Output,
-) -> Result<()> {
-    let mode = Mode::from_flag(args.dry_run);
-    let controls = change(verb, operator, args, mode).await?;
-    if mode == Mode::DryRun {
-        return describe(verb, &controls, mode).print(output).map(drop);
-    }
-    print_controls(verb.words()[1], &controls, output)?;
-    if verb == Verb::Pause || output.json {
-        return Ok(());
-    }
-    let selection = operator.config.format_selection();
-    let left = operator.list_controls().await?;
-    let left = Vec::from_iter(left.iter().filter_map(|one| describe_pause(one, &selection)));
-    print_advice(&left, &[], output)
-}
-
-/// Pauses or resumes in several routes or members.
-pub(super) fn run_on_members(
+/// Pauses or resumes.
+pub(super) fn run(
     verb: Verb,
     deployment: &Deployment,
     args: &PauseArgs,
@@ -65,11 +43,45 @@ pub(super) fn run_on_members(
     let mode = Mode::from_flag(args.dry_run);
     let mut action = Action::new(&args.selection, Effect::Harmless, mode, words, "pause");
     action.sink = if verb == Verb::Pause { args.scope.sink.as_ref() } else { None };
-    action.run(deployment, output, async |config: &Config, mode: Mode| {
+    action.run(deployment, output, async |config: &Config, turn: Turn| {
         let opened = open(config).await?;
         let operator = Operator::from_local_user(&opened, config, args.why.reason.as_deref());
-        Ok(describe(verb, &change(verb, &operator, args, mode).await?, mode))
+        let controls = change(verb, &operator, args, turn.mode).await?;
+        let has_resumed = verb == Verb::Resume && turn.mode == Mode::Apply;
+        let shows_rest = has_resumed && turn.is_alone && !output.json;
+        let remaining = if shows_rest { list_pauses(&operator).await } else { Ok(Vec::new()) };
+        Ok(Changed { verb, mode: turn.mode, controls, remaining })
     })
+}
+
+/// The pauses that were set or ended in one database, or would be.
+struct Changed {
+    verb: Verb,
+    mode: Mode,
+    controls: Vec<Control>,
+    /// The pauses that are still in force. A failure to read them must not hide the change.
+    remaining: Result<Vec<Notice>>,
+}
+
+impl CommandResult for Changed {
+    fn print(self, output: Output) -> Result<ExitCode> {
+        if self.mode == Mode::DryRun {
+            return self.into_outcome().print(output);
+        }
+        print_controls(self.verb.words()[1], &self.controls, output)?;
+        print_advice(&self.remaining?, &[], output)?;
+        Ok(ExitCode::SUCCESS)
+    }
+
+    fn into_outcome(self) -> Outcome {
+        describe(self.verb, &self.controls, self.mode)
+    }
+}
+
+async fn list_pauses(operator: &Operator<'_>) -> Result<Vec<Notice>> {
+    let selection = operator.config.format_selection();
+    let controls = operator.list_controls().await?;
+    Ok(controls.iter().filter_map(|one| describe_pause(one, &selection)).collect())
 }
 
 async fn change(

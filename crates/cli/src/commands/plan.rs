@@ -7,16 +7,16 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Result;
-use postrider_host::config::{Config, Deployment, Requirement};
+use postrider_host::config::{Config, Requirement};
 use postrider_host::error::SourceContext;
 use postrider_host::open;
 use postrider_host::plan::{Change, Count, Holder, Plan, SinkPlan};
 use serde_json::{Value as Json, json};
 
+use super::action::{Action, Turn};
 use super::advice::{add_advice, print_advice};
-use super::fleet::action::{Action, Mode};
-use super::fleet::outcome::Outcome;
-use super::prepare::{block_on, load_members};
+use super::outcome::{CommandResult, Outcome};
+use super::prepare::load_members;
 use crate::args::{GlobalArgs, SelectionArgs};
 use crate::exit::PLAN_NEEDS_REVIEW;
 use crate::output::{Cell, Output, TextStyle};
@@ -37,29 +37,34 @@ pub(super) fn run(
     let deployment = load_members(global, selection, Requirement::SourceAndSinks)?;
     deployment.check_sinks()?;
     let needs_review = Flag::new(false);
-    let read = async |config: &Config| {
+    let action = Action::for_list(selection, "sink", &HEADING);
+    let code = action.run(&deployment, output, async |config: &Config, _: Turn| {
         let opened = open(config).await?;
         let plan = Plan::read(&opened, config, COUNT_TIME).await.source_context("make the plan")?;
         needs_review.set(needs_review.get() || !plan.warnings.is_empty());
-        anyhow::Ok(plan)
-    };
-    let mut code = ExitCode::SUCCESS;
-    if let Deployment::Single(config) = &deployment {
-        print(&block_on(read(config))?, output)?;
-    } else {
-        let action = Action::for_list(selection, "sink", &HEADING);
-        code = action.run(&deployment, output, async |config: &Config, _: Mode| {
-            let plan = read(config).await?;
-            let warnings = plan.warnings.iter().map(|notice| notice.text.clone()).collect();
-            let (count, rows) = (plan.sinks.len() as u64, format_rows(&plan));
-            Ok(Outcome { count, rows, warnings, document: to_json(&plan), ..Outcome::default() })
-        })?;
-    }
+        Ok(plan)
+    })?;
     let is_only_finding = code == ExitCode::SUCCESS && needs_review.get();
     Ok(if is_only_finding { PLAN_NEEDS_REVIEW.into() } else { code })
 }
 
-fn print(plan: &Plan, output: Output) -> Result<()> {
+impl CommandResult for Plan {
+    fn print(self, output: Output) -> Result<ExitCode> {
+        print_plan(&self, output).map(|()| ExitCode::SUCCESS)
+    }
+
+    fn into_outcome(self) -> Outcome {
+        Outcome {
+            count: self.sinks.len() as u64,
+            rows: format_rows(&self),
+            warnings: self.warnings.iter().map(|notice| notice.text.clone()).collect(),
+            document: to_json(&self),
+            ..Outcome::default()
+        }
+    }
+}
+
+fn print_plan(plan: &Plan, output: Output) -> Result<()> {
     if output.json {
         return Ok(output.print_json(&to_json(plan))?);
     }

@@ -18,7 +18,7 @@ use postrider_host::error::SourceContext;
 use postrider_host::{open, owner};
 use serde_json::json;
 
-use super::dead_letters::confirm;
+use super::confirm::confirm;
 use super::prepare::{block_on, load_source_config};
 use super::script::print_sql;
 use crate::args::{GlobalArgs, InitArgs};

@@ -12,7 +12,7 @@ use indicatif::ProgressBar;
 use postrider_adapter::OpenSource;
 use postrider_adapter::text::escape;
 use postrider_core::{ConsumerName, StartFrom, pluralise};
-use postrider_host::config::{Config, Deployment, Requirement, SinkConfig};
+use postrider_host::config::{Config, Requirement, SinkConfig};
 use postrider_host::control::Operator;
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::open;
@@ -20,9 +20,9 @@ use postrider_host::replay::{Range, find_end, warn_of_dropping};
 use postrider_relay::ReplayDetails;
 use serde_json::{Value as Json, json};
 
-use super::fleet::action::{Action, Effect, FEED_TIMEOUT, Mode};
-use super::fleet::outcome::Outcome;
-use super::prepare::{block_on, load_members};
+use super::action::{Action, Effect, FEED_TIMEOUT, Mode, Turn};
+use super::outcome::{CommandResult, Outcome};
+use super::prepare::load_members;
 use crate::args::{GlobalArgs, ReplayArgs};
 use crate::output::{Cell, Output, TextStyle};
 
@@ -40,33 +40,27 @@ pub(super) fn run(global: &GlobalArgs, args: &ReplayArgs, output: Output) -> Res
     let deployment = load_members(global, &args.selection, Requirement::SourceAndSinks)?;
     let ranges = Ranges::new(args)?;
     let mode = Mode::from_flag(args.dry_run);
-    if let Deployment::Single(config) = &deployment {
-        return block_on(async {
-            let what = if args.dry_run { "events counted" } else { "events published" };
-            let bar = output.start_progress(what);
-            let replayed = tokio::select! {
-                replayed = replay(config, &ranges, args, mode, &bar) => replayed,
-                interrupted = tokio::signal::ctrl_c() => {
-                    interrupted.context("listen for SIGINT")?;
-                    bail!("the replay was interrupted; some events may already be published");
-                }
-            };
-            bar.finish_and_clear();
-            replayed?.print(output)
-        });
-    }
-    if matches!(args.from, StartFrom::After(_)) || matches!(args.to, StartFrom::After(_)) {
-        let text = "a position belongs to one database; give a time, or add --member or --route";
-        return Err(Usage(text.to_owned()).into());
-    }
     let effect = Effect::Drastic { yes: args.yes };
     let mut action = Action::new(&args.selection, effect, mode, ["replay", "replayed"], "event");
     action.sink = args.sink.as_ref();
     action.timeout = FEED_TIMEOUT;
-    action.run(&deployment, output, async |config: &Config, mode: Mode| {
-        let bar = ProgressBar::hidden();
-        let replayed = replay(config, &ranges, args, mode, &bar).await?;
-        Ok(replayed.to_outcome())
+    if matches!(args.from, StartFrom::After(_)) || matches!(args.to, StartFrom::After(_)) {
+        let text = "a position belongs to one database; give a time, or add --member or --route";
+        action.refusal_for_several = Some(text.to_owned());
+    }
+    let what = if args.dry_run { "events counted" } else { "events published" };
+    action.run(&deployment, output, async |config: &Config, turn: Turn| {
+        let bar = turn.start_progress(what, output);
+        let replayed = tokio::select! {
+            replayed = replay(config, &ranges, args, turn.mode, &bar) => replayed,
+            // With several databases, Ctrl-C must end the process, and not just the running turns.
+            interrupted = tokio::signal::ctrl_c(), if turn.is_alone => {
+                interrupted.context("listen for SIGINT")?;
+                bail!("the replay was interrupted; some events may already be published");
+            }
+        };
+        bar.finish_and_clear();
+        replayed
     })
 }
 
@@ -102,21 +96,23 @@ impl<'a> Ranges<'a> {
 }
 
 /// A replay that has ended.
-struct Replayed<'a> {
+struct Replayed {
     details: ReplayDetails,
-    sink: &'a SinkConfig,
+    sink: ConsumerName,
+    /// Whether the broker confirms a duplicate like a new event.
+    is_dropping_silent: bool,
     /// Why the sink may drop the events as duplicates, if it may.
     warning: Option<String>,
     mode: Mode,
 }
 
-async fn replay<'a>(
-    config: &'a Config,
+async fn replay(
+    config: &Config,
     ranges: &Ranges<'_>,
     args: &ReplayArgs,
     mode: Mode,
     bar: &ProgressBar,
-) -> Result<Replayed<'a>> {
+) -> Result<Replayed> {
     config.require_outbox("replay")?;
     let chosen = choose_sink(config, args.sink.as_ref())?;
     let name = &chosen.options.name;
@@ -140,7 +136,8 @@ async fn replay<'a>(
         Operator::from_local_user(&opened, config, None).record_done("replay", detail).await;
     }
     sink.close().await.context("close the sink")?;
-    Ok(Replayed { details, sink: chosen, warning, mode })
+    let is_dropping_silent = chosen.chosen.adapter.is_dropping_silent();
+    Ok(Replayed { details, sink: name.clone(), is_dropping_silent, warning, mode })
 }
 
 fn choose_sink<'a>(config: &'a Config, asked: Option<&ConsumerName>) -> Result<&'a SinkConfig> {
@@ -156,8 +153,8 @@ fn choose_sink<'a>(config: &'a Config, asked: Option<&ConsumerName>) -> Result<&
     }
 }
 
-impl Replayed<'_> {
-    fn print(&self, output: Output) -> Result<ExitCode> {
+impl CommandResult for Replayed {
+    fn print(self, output: Output) -> Result<ExitCode> {
         if output.json {
             output.print_json_line(&self.to_json())?;
         } else {
@@ -170,7 +167,7 @@ impl Replayed<'_> {
         Ok(if self.details.report.failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
-    fn to_outcome(&self) -> Outcome {
+    fn into_outcome(self) -> Outcome {
         let report = &self.details.report;
         let progress = &report.progress;
         let failures = self.list_failures().into_iter().take(SHOWN_FAILURES);
@@ -183,7 +180,9 @@ impl Replayed<'_> {
             document: self.to_json(),
         }
     }
+}
 
+impl Replayed {
     fn to_json(&self) -> Json {
         let details = &self.details;
         let report = &details.report;
@@ -194,7 +193,7 @@ impl Replayed<'_> {
         });
         let blocked = details.blocked.iter().map(|(key, n)| json!({ "key": key, "events": n }));
         json!({
-            "sink": self.sink.options.name.as_str(),
+            "sink": self.sink.as_str(),
             "read": progress.read,
             "matching": progress.matched,
             "published": progress.published,
@@ -229,10 +228,7 @@ impl Replayed<'_> {
             );
         }
         let had = match progress.duplicates {
-            0 if self.warning.is_some()
-                && progress.published > 0
-                && self.sink.chosen.adapter.is_dropping_silent() =>
-            {
+            0 if self.warning.is_some() && progress.published > 0 && self.is_dropping_silent => {
                 "; the broker does not say how many of them it discarded as duplicates; \
                  --new-ids sends them again"
                     .to_owned()
@@ -244,7 +240,7 @@ impl Replayed<'_> {
         };
         format!(
             "{} of {} matching events published to {}{had}",
-            progress.published, progress.matched, self.sink.options.name
+            progress.published, progress.matched, self.sink
         )
     }
 }

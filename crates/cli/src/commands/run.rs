@@ -20,6 +20,7 @@ use tracing::{Instrument, Span};
 
 use super::prepare::{load_selected, require_single, run_until_stopped};
 use crate::args::{GlobalArgs, RunArgs};
+use crate::report::report_error;
 use crate::{exit, failpoints, signals, systemd};
 
 /// Delivers until SIGTERM or SIGINT, or with `--once` until nothing is pending.
@@ -33,6 +34,8 @@ pub(super) fn run(global: &GlobalArgs, args: &RunArgs) -> Result<ExitCode> {
     options.wait = args.wait;
     options.admin = args.admin;
     options.has_deadline = args.timeout.is_some();
+    // One route starts or fails with its process. Several need a supervisor, which starts, restarts
+    // and stops each by itself.
     match load_selected(global, Requirement::SourceAndSinks)? {
         Deployment::Routes(routes) if args.once => run_once(routes, &options, args.timeout),
         other if args.once => run_once(vec![require_single(other)?], &options, args.timeout),
@@ -96,7 +99,7 @@ fn run_once(
                     remaining = remaining.max(report.remaining);
                     is_duty_left |= !report.undone.is_empty();
                 }
-                Err(error) => failure.replace(error).iter().for_each(crate::report),
+                Err(error) => failure.replace(error).iter().for_each(report_error),
             }
         }
         failure.map_or(Ok(()), Err)

@@ -10,15 +10,15 @@ use anyhow::{Context, Result, bail};
 use postrider_adapter::text::escape;
 use postrider_adapter::{Estimate, OpenSource, SnapshotScope};
 use postrider_core::{ConsumerName, pluralise};
-use postrider_host::config::{Config, Deployment, Requirement};
+use postrider_host::config::{Config, Requirement};
 use postrider_host::control::Operator;
-use postrider_host::error::{SourceContext, Usage};
+use postrider_host::error::SourceContext;
 use postrider_host::open;
 use serde_json::{Value as Json, json};
 
-use super::fleet::action::{Action, Effect, Mode};
-use super::fleet::outcome::Outcome;
-use super::prepare::{block_on, describe_selection, load_members};
+use super::action::{Action, Effect, Mode, Turn};
+use super::outcome::{CommandResult, Outcome};
+use super::prepare::{describe_selection, load_members};
 use super::table_plan::{print_estimate, refuse_kind};
 use crate::args::GlobalArgs;
 use crate::args::snapshot::SnapshotArgs;
@@ -35,66 +35,83 @@ const NOT_REQUESTED: &str = "not requested";
 /// snapshot.
 pub(super) fn run(global: &GlobalArgs, args: &SnapshotArgs, output: Output) -> Result<ExitCode> {
     let deployment = &load_members(global, &args.selection, Requirement::Source)?;
-    if let Deployment::Single(config) = deployment {
-        return block_on(run_on_one(config, args, output)).map(|()| ExitCode::SUCCESS);
-    }
-    if args.wait {
-        bail!(Usage(format!("--wait follows one database; {}", describe_selection(deployment))));
-    }
-    let has_outbox = |config: &Config| config.source.adapter.has_outbox();
-    if deployment.configs().iter().all(has_outbox) {
-        bail!(refuse_kind("snapshot", deployment.process()));
-    }
     let effect = Effect::Drastic { yes: args.yes };
     let mode = Mode::from_flag(args.dry_run);
     let mut action =
         Action::new(&args.selection, effect, mode, ["request", "requested"], "snapshot");
     action.sink = args.sink.as_ref();
-    action.run(deployment, output, async |config: &Config, mode: Mode| {
-        if has_outbox(config) {
-            return Ok(Outcome::default());
+    let has_outbox = |config: &Config| config.source.adapter.has_outbox();
+    if args.wait {
+        let remedy = describe_selection(deployment);
+        action.refusal_for_several = Some(format!("--wait follows one database; {remedy}"));
+    } else if deployment.configs().iter().all(has_outbox) {
+        action.refusal_for_several = Some(refuse_kind("snapshot", deployment.process()).0);
+    }
+    action.run(deployment, output, async |config: &Config, turn: Turn| {
+        // A file may mix routes that capture tables with routes that read an outbox.
+        if has_outbox(config) && !turn.is_alone {
+            return Ok(Snapshot::default());
         }
-        let opened = open(config).await?;
-        let operator = Operator::from_local_user(&opened, config, args.why.reason.as_deref());
-        let estimate = read_estimate(&operator, args).await?;
-        let sinks = list_sinks(&estimate);
-        let mut state = NOT_REQUESTED;
-        if mode == Mode::Apply {
-            request(&operator, args, &sinks).await?;
-            state = "requested";
-        }
-        let rows = pluralise(estimate.rows, "row");
-        Ok(Outcome {
-            count: sinks.len() as u64,
-            summary: format!("about {rows}, {state} for sink {}", sinks.join(", ")),
-            document: to_json(args, &estimate, state),
-            ..Outcome::default()
-        })
+        request_snapshot(config, args, turn, output).await
     })
 }
 
-async fn run_on_one(config: &Config, args: &SnapshotArgs, output: Output) -> Result<()> {
+/// A snapshot in one database. The default is that of a database which has no tables to capture.
+#[derive(Default)]
+struct Snapshot {
+    rows: u64,
+    sinks: Vec<String>,
+    state: &'static str,
+    document: Json,
+}
+
+impl CommandResult for Snapshot {
+    fn print(self, output: Output) -> Result<ExitCode> {
+        if output.json {
+            output.print_json_line(&self.document)?;
+        } else {
+            let text = format!("{} for sink {}", self.state, escape(&self.sinks.join(", ")));
+            let style =
+                if self.state == NOT_REQUESTED { TextStyle::Faint } else { TextStyle::Good };
+            output.print_styled(style, text)?;
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+
+    fn into_outcome(self) -> Outcome {
+        let Self { rows, sinks, state, document } = self;
+        let rows = pluralise(rows, "row");
+        let summary = format!("about {rows}, {state} for sink {}", sinks.join(", "));
+        Outcome { count: sinks.len() as u64, summary, document, ..Outcome::default() }
+    }
+}
+
+async fn request_snapshot(
+    config: &Config,
+    args: &SnapshotArgs,
+    turn: Turn,
+    output: Output,
+) -> Result<Snapshot> {
     let opened = open(config).await?;
     let operator = Operator::from_local_user(&opened, config, args.why.reason.as_deref());
     let estimate = read_estimate(&operator, args).await?;
     let sinks = list_sinks(&estimate);
-    if !output.json {
+    if turn.is_alone && !output.json {
         let rest =
             args.filter.as_ref().map_or("", |_| " (estimated without the --where condition)");
         print_estimate(&format!("a snapshot of {}{rest}", args.table), &estimate, output)?;
     }
-    let state = if args.dry_run {
-        NOT_REQUESTED
-    } else {
+    let mut state = NOT_REQUESTED;
+    if turn.mode == Mode::Apply {
         request(&operator, args, &sinks).await?;
-        follow_request(&operator, &sinks, args.wait, output).await?
-    };
-    if output.json {
-        return Ok(output.print_json_line(&to_json(args, &estimate, state))?);
+        state = "requested";
+        // A member that sleeps has no relay, which is no reason for a warning.
+        if turn.is_alone {
+            state = follow_request(&operator, &sinks, args.wait, output).await?;
+        }
     }
-    let text = format!("{state} for sink {}", escape(&sinks.join(", ")));
-    let style = if args.dry_run { TextStyle::Faint } else { TextStyle::Good };
-    Ok(output.print_styled(style, text)?)
+    let sinks = sinks.into_iter().map(str::to_owned).collect();
+    Ok(Snapshot { rows: estimate.rows, sinks, state, document: to_json(args, &estimate, state) })
 }
 
 fn build_scope(args: &SnapshotArgs) -> SnapshotScope<'_> {

@@ -43,6 +43,8 @@ pub(super) fn run(global: &GlobalArgs, args: &StatusArgs, output: Output) -> Res
     let deployment = load_selected(global, Requirement::Source)?;
     let group = args.group.as_deref().map(GroupName::new).transpose();
     let group = group.map_err(|error| Usage(error.to_string()))?;
+    // Both read the same status. One database shows its partitions and leases, whereas several get
+    // a summary that also covers the list of members and the control database.
     let Deployment::Single(config) = &deployment else {
         return fleet::status::run(&deployment, args, output, async |config: &Config| {
             let (_, snapshot, advice) = read_status(config, group.as_ref(), args).await?;

@@ -14,15 +14,15 @@ use postrider_core::ulid::Ulid;
 use postrider_core::{
     BatchLimit, ConsumerName, ConsumerProgress, Feed, PartitionId, Position, StartFrom, pluralise,
 };
-use postrider_host::config::{Config, Deployment, Requirement};
+use postrider_host::config::{Config, Requirement};
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::open;
 use postrider_host::partitions::{list_open, read_standing};
 use serde_json::{Value as Json, json};
 
-use super::fleet::action::{Action, Effect, FEED_TIMEOUT, Mode};
-use super::fleet::outcome::Outcome;
-use super::prepare::{block_on, load_members};
+use super::action::{Action, Effect, FEED_TIMEOUT, Mode, Turn};
+use super::outcome::{CommandResult, Outcome};
+use super::prepare::load_members;
 use crate::args::{GlobalArgs, VerifyArgs};
 use crate::output::{Cell, Output, TextStyle};
 
@@ -80,38 +80,16 @@ pub(super) fn run(global: &GlobalArgs, args: &VerifyArgs, output: Output) -> Res
     let requirement =
         if global.source.is_some() { Requirement::Source } else { Requirement::SourceAndSinks };
     let deployment = load_members(global, &args.selection, requirement)?;
-    let Deployment::Single(config) = &deployment else {
-        let verb = ["count", "counted"];
-        let mut action = Action::new(&args.selection, Effect::Reading, Mode::Apply, verb, "event");
-        action.timeout = FEED_TIMEOUT;
-        let work = async |config: &Config, _: Mode| verify_member(config, from, to).await;
-        return action.run(&deployment, output, work);
-    };
-    config.require_outbox("verify")?;
-    block_on(async {
+    let verb = ["count", "counted"];
+    let mut action = Action::new(&args.selection, Effect::Reading, Mode::Apply, verb, "event");
+    action.timeout = FEED_TIMEOUT;
+    action.run(&deployment, output, async |config: &Config, turn: Turn| {
+        config.require_outbox("verify")?;
         let opened = open(config).await?;
-        let bar = output.start_progress("events counted");
+        let bar = turn.start_progress("events counted", output);
         let counts = count(&opened, from, to, &bar).await;
         bar.finish_and_clear();
-        print(&counts?, config, output)
-    })
-}
-
-async fn verify_member(config: &Config, from: Ulid, to: Option<Ulid>) -> Result<Outcome> {
-    config.require_outbox("verify")?;
-    let opened = open(config).await?;
-    let counts = count(&opened, from, to, &ProgressBar::hidden()).await?;
-    let Report { problems, results, document, .. } = judge(&counts, config);
-    let events = counts.table.max(counts.feed).unwrap_or_default();
-    let results =
-        if results.is_empty() { "no sink has run".to_owned() } else { results.join(", ") };
-    Ok(Outcome {
-        count: events,
-        has_failed: !problems.is_empty(),
-        summary: format!("events: {events}; {results}"),
-        warnings: problems,
-        rows: Vec::new(),
-        document,
+        Ok(judge(counts?, config))
     })
 }
 
@@ -291,6 +269,7 @@ fn compare_table(counts: &Counts) -> (Vec<String>, Vec<String>) {
 
 /// The conclusions from one database's counts.
 struct Report {
+    counts: Counts,
     problems: Vec<String>,
     unchecked: Vec<String>,
     /// Each consumer's name with its result, such as `audit balanced`.
@@ -299,9 +278,9 @@ struct Report {
     document: Json,
 }
 
-fn judge(counts: &Counts, config: &Config) -> Report {
-    let (mut problems, mut unchecked) = compare_table(counts);
-    unchecked.extend(list_pending(counts, config));
+fn judge(counts: Counts, config: &Config) -> Report {
+    let (mut problems, mut unchecked) = compare_table(&counts);
+    unchecked.extend(list_pending(&counts, config));
     let mut rows = Vec::new();
     let selection = config.format_selection();
     let mut results = Vec::new();
@@ -340,29 +319,49 @@ fn judge(counts: &Counts, config: &Config) -> Report {
         "feedEvents": counts.feed, "tableRows": counts.table, "consumers": consumers,
         "problems": problems, "unchecked": unchecked, "laterEvents": counts.later,
     });
-    Report { problems, unchecked, results, rows, document }
+    Report { counts, problems, unchecked, results, rows, document }
 }
 
-fn print(counts: &Counts, config: &Config, output: Output) -> Result<ExitCode> {
-    let Report { problems, unchecked, rows, document, .. } = judge(counts, config);
-    if output.json {
-        output.print_json_line(&document)?;
-    } else {
-        let later = ("waiting for later", counts.later.filter(|events| *events > 0));
-        for (what, number) in [("in the table", counts.table), ("in the feed", counts.feed), later]
-        {
-            if let Some(number) = number {
-                output.print_line(format!("events {what}: {number}"))?;
+impl CommandResult for Report {
+    fn print(self, output: Output) -> Result<ExitCode> {
+        let Self { counts, problems, unchecked, rows, document, .. } = self;
+        if output.json {
+            output.print_json_line(&document)?;
+        } else {
+            let later = ("waiting for later", counts.later.filter(|events| *events > 0));
+            for (what, number) in
+                [("in the table", counts.table), ("in the feed", counts.feed), later]
+            {
+                if let Some(number) = number {
+                    output.print_line(format!("events {what}: {number}"))?;
+                }
+            }
+            output.print_table(
+                &["SINK", "RESULT", "PASSED", "RECORDED", "PENDING", "FILTERED"],
+                &rows,
+            )?;
+            for text in &unchecked {
+                output.print_line(format!("not checked: {}", escape(text)))?;
+            }
+            for text in &problems {
+                output.print_styled(TextStyle::Bad, escape(text))?;
             }
         }
-        output
-            .print_table(&["SINK", "RESULT", "PASSED", "RECORDED", "PENDING", "FILTERED"], &rows)?;
-        for text in &unchecked {
-            output.print_line(format!("not checked: {}", escape(text)))?;
-        }
-        for text in &problems {
-            output.print_styled(TextStyle::Bad, escape(text))?;
+        Ok(if problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    }
+
+    fn into_outcome(self) -> Outcome {
+        let Self { counts, problems, results, document, .. } = self;
+        let events = counts.table.max(counts.feed).unwrap_or_default();
+        let results =
+            if results.is_empty() { "no sink has run".to_owned() } else { results.join(", ") };
+        Outcome {
+            count: events,
+            has_failed: !problems.is_empty(),
+            summary: format!("events: {events}; {results}"),
+            warnings: problems,
+            rows: Vec::new(),
+            document,
         }
     }
-    Ok(if problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -6,7 +6,7 @@ use anyhow::Result;
 use postrider_host::config::{Deployment, summarize_problems};
 use postrider_settings::{Lookup, Problem, Problems};
 
-use super::members::Members;
+use crate::commands::members::Members;
 use crate::commands::prepare::block_on;
 
 /// Checks the members' files, if the fleet lists its members in a folder. Returns a short

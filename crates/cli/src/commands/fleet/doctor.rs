@@ -18,9 +18,9 @@ use postrider_host::error::to_notice;
 use postrider_settings::Problems;
 use serde_json::{Value as Json, json};
 
-use super::members::{MAX_ROWS, Members};
 use crate::args::DoctorArgs;
 use crate::commands::advice::{Failure, format_finding, print_failure};
+use crate::commands::members::{MAX_ROWS, Members};
 use crate::output::{Cell, Output, TextStyle};
 
 /// The default timeout for examining one member. Several of the steps may take 30 s each.

@@ -1,4 +1,4 @@
-//! `resume --relay` for several routes or a fleet.
+//! `resume --relay`, which searches several routes or a fleet for the drained relay.
 //!
 //! Invariant: only the named relay's drain is ended, so the search needs no confirmation.
 
@@ -9,16 +9,16 @@ use postrider_host::config::{Config, Deployment};
 use postrider_host::control::Operator;
 use postrider_host::open;
 
-use super::action::TIMEOUT;
-use super::members::Members;
 use crate::args::control::PauseArgs;
+use crate::commands::action::TIMEOUT;
+use crate::commands::members::Members;
 use crate::output::print_note;
 
 /// Ends a relay's drain in the control database, or else in the route or member that has it. The
 /// relay's own message cannot name that member. Returns the drains that have ended.
 ///
 /// # Errors
-/// When the control database fails, or the members can't be listed.
+/// When the single database or the control database fails, or the members can't be listed.
 pub(crate) async fn end_drain(
     deployment: &Deployment,
     control: Option<&Config>,
@@ -32,6 +32,10 @@ pub(crate) async fn end_drain(
         Ok(was_drained
             .then(|| Control::Drain { group: config.group.clone(), relay: relay.clone() }))
     };
+    // With a single database there is nothing to search, and its failure is the command's.
+    if let Deployment::Single(config) = deployment {
+        return Ok(Vec::from_iter(end(config).await?));
+    }
     if let Some(control) = control
         && let Some(drain) = end(control).await?
     {

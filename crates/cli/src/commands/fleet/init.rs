@@ -15,9 +15,9 @@ use postrider_core::Notice;
 use postrider_host::config::{Config, Deployment};
 use serde_json::{Value as Json, json};
 
-use super::members::{Members, run_within};
 use crate::args::InitArgs;
 use crate::commands::advice::{add_advice, print_advice};
+use crate::commands::members::{Members, run_within};
 use crate::commands::migrate::migrate;
 use crate::commands::prepare::{block_on, find_control};
 use crate::output::{Output, TextStyle, print_note};

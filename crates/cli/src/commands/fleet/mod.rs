@@ -1,12 +1,10 @@
-//! The commands that cover all routes of a file, or all members of a fleet.
+//! The commands that do something else for several routes or a fleet than for one database. All
+//! others are written once, against `action.rs`.
 //!
 //! Invariant: a member's failure is reported as that member's result, and never ends the command.
 
-pub(super) mod action;
 pub(super) mod check;
 pub(super) mod doctor;
 pub(super) mod drain;
 pub(super) mod init;
-mod members;
-pub(super) mod outcome;
 pub(super) mod status;

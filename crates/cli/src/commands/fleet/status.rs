@@ -18,9 +18,9 @@ use postrider_host::progress::{Progress, Total};
 use postrider_kinds::KINDS;
 use serde_json::{Value as Json, json};
 
-use super::members::{MAX_ROWS, Members, run_within};
 use crate::args::StatusArgs;
 use crate::commands::advice::{add_advice, print_advice};
+use crate::commands::members::{MAX_ROWS, Members, run_within};
 use crate::commands::prepare::{block_on, find_control};
 use crate::output::{Cell, Output, TextStyle};
 

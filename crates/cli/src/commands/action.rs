@@ -1,4 +1,4 @@
-//! Runs an operator's command, such as a requeue or a pause, on several routes or members.
+//! Runs an operator's command, such as a requeue or a pause, on one database or on several.
 //!
 //! Invariant: a change reaches more than one database only if the flags select them, or if a person
 //! has seen its dry run and agreed. So a remedy that names no member runs as it is printed, and a
@@ -9,16 +9,17 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use indicatif::ProgressBar;
 use postrider_core::{ConsumerName, Notice, pluralise};
 use postrider_host::config::{Config, Deployment};
 use postrider_host::error::Usage;
 use tracing::Instrument;
 
+use super::confirm::{confirm, has_terminal};
 use super::members::Members;
-use super::outcome::{Outcome, Results, format_lines};
+use super::outcome::{CommandResult, Outcome, Results, format_lines};
+use super::prepare::{block_on, describe_selection};
 use crate::args::SelectionArgs;
-use crate::commands::dead_letters::{confirm, has_terminal};
-use crate::commands::prepare::{block_on, describe_selection};
 use crate::output::{Output, TextStyle, print_note};
 
 /// The default timeout for one database. It exceeds the stores' own timeouts, whose errors say
@@ -51,7 +52,23 @@ pub(crate) enum Effect {
     Drastic { yes: bool },
 }
 
-/// A command for several routes or members.
+/// How a command is to work on one database.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Turn {
+    pub(crate) mode: Mode,
+    /// Whether this is the command's only database. Only then may the work print anything, because
+    /// several databases are worked on at once.
+    pub(crate) is_alone: bool,
+}
+
+impl Turn {
+    /// Starts a progress bar, which is hidden if there are several databases.
+    pub(crate) fn start_progress(self, what: &'static str, output: Output) -> ProgressBar {
+        if self.is_alone { output.start_progress(what) } else { ProgressBar::hidden() }
+    }
+}
+
+/// A command for one database, or for several routes or members.
 pub(crate) struct Action<'a> {
     pub(crate) selection: &'a SelectionArgs,
     /// The sink that a route must have for the command to concern it. A command that also serves
@@ -66,6 +83,11 @@ pub(crate) struct Action<'a> {
     pub(crate) noun: &'a str,
     /// The heading of [`Outcome::rows`].
     pub(crate) heading: &'a [&'a str],
+    /// What a person is asked before a drastic change to a single database. For several, the
+    /// question comes from a dry run.
+    pub(crate) question: Option<String>,
+    /// Why the command, as it was given, can work only on a single database.
+    pub(crate) refusal_for_several: Option<String>,
 }
 
 impl<'a> Action<'a> {
@@ -77,7 +99,18 @@ impl<'a> Action<'a> {
         verb: [&'a str; 2],
         noun: &'a str,
     ) -> Self {
-        Self { selection, sink: None, effect, mode, timeout: TIMEOUT, verb, noun, heading: &[] }
+        Self {
+            selection,
+            sink: None,
+            effect,
+            mode,
+            timeout: TIMEOUT,
+            verb,
+            noun,
+            heading: &[],
+            question: None,
+            refusal_for_several: None,
+        }
     }
 
     /// Returns a command that only lists rows under `heading`.
@@ -90,18 +123,39 @@ impl<'a> Action<'a> {
         Self { heading, ..Self::new(selection, Effect::Reading, Mode::Apply, verb, noun) }
     }
 
-    /// Runs `work` for each selected route or member, and prints the results. The exit code is 1 if
-    /// any of them fails.
+    /// Runs `work` for the single database, or for each selected route or member, and prints the
+    /// results. The exit code is 1 if any route or member fails.
     ///
     /// # Errors
-    /// When the members can't be listed, none is selected or has the sink, or the change is not
-    /// confirmed.
-    pub(crate) fn run(
+    /// When the single database fails, the members can't be listed, none is selected or has the
+    /// sink, or the change is not confirmed.
+    pub(crate) fn run<R: CommandResult>(
+        &self,
+        deployment: &Deployment,
+        output: Output,
+        work: impl AsyncFn(&Config, Turn) -> Result<R>,
+    ) -> Result<ExitCode> {
+        let Deployment::Single(config) = deployment else {
+            return self.run_on_several(deployment, output, async |config: &Config, mode: Mode| {
+                Ok(work(config, Turn { mode, is_alone: false }).await?.into_outcome())
+            });
+        };
+        if let (Some(question), Effect::Drastic { yes }) = (&self.question, self.effect) {
+            confirm(question, yes || self.mode == Mode::DryRun)?;
+        }
+        let turn = Turn { mode: self.mode, is_alone: true };
+        block_on(async { Box::pin(work(config, turn)).await?.print(output) })
+    }
+
+    fn run_on_several(
         &self,
         deployment: &Deployment,
         output: Output,
         work: impl AsyncFn(&Config, Mode) -> Result<Outcome>,
     ) -> Result<ExitCode> {
+        if let Some(text) = &self.refusal_for_several {
+            bail!(Usage(text.clone()));
+        }
         if let Some(name) = self.sink
             && !deployment.configs().iter().any(|config| self.is_concerned(config))
         {

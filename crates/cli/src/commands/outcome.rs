@@ -13,6 +13,16 @@ use serde_json::{Value as Json, json};
 
 use crate::output::{Cell, Output, TextStyle, print_note};
 
+/// What a command returns for one database. Alone it may fill the screen, but among the results of
+/// several databases it is a line or a few rows.
+pub(crate) trait CommandResult {
+    /// Prints the result of the command's only database, and returns the exit code.
+    fn print(self, output: Output) -> Result<ExitCode>;
+
+    /// Returns the result in the form that is listed for each of several databases.
+    fn into_outcome(self) -> Outcome;
+}
+
 /// What a command has done in one database, or would do.
 #[derive(Default)]
 pub(crate) struct Outcome {
@@ -28,14 +38,17 @@ pub(crate) struct Outcome {
     pub(crate) document: Json,
 }
 
-impl Outcome {
-    /// Prints the outcome of a command for one database, and returns its exit code.
-    pub(crate) fn print(&self, output: Output) -> Result<ExitCode> {
+impl CommandResult for Outcome {
+    fn print(self, output: Output) -> Result<ExitCode> {
         output.print_result(&self.document, &escape(&self.summary))?;
         for text in &self.warnings {
             print_note(&format!("warning: {}", escape(text)));
         }
         Ok(if self.has_failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    }
+
+    fn into_outcome(self) -> Outcome {
+        self
     }
 }
 
