@@ -9,7 +9,7 @@ use postrider_core::{Entry, EventId, StartFrom};
 use postrider_host::replay::Range;
 
 use super::replay::{Events, NEW_IDS, PAGE, launch, require_sink};
-use super::story::read_story;
+use super::story::{KEY_IS_BLOCKED, RESEND_PATH, read_story};
 use crate::call::{Call, refuse};
 use crate::params::{Input, Param, REASON, SINK};
 use crate::route::Change;
@@ -18,7 +18,7 @@ use crate::state::{Outcome, ReplayJob};
 
 pub(crate) const RESEND: Change = Change {
     id: "resendAnEvent",
-    path: "/event/resend",
+    path: RESEND_PATH,
     title: "Send the event again",
     doc: "The sink gets this one event again. It will arrive out of order, after any later events \
           of its key that were delivered. This cannot be undone.",
@@ -33,9 +33,6 @@ pub(crate) const RESEND: Change = Change {
     is_final: false,
     run: |call| Box::pin(resend(call)),
 };
-
-pub(super) const KEY_IS_BLOCKED: &str = "the event cannot be sent again, because dead letters \
-     block its key; requeue, skip or drop them first";
 
 async fn resend(call: &Call) -> Result<Outcome> {
     let sink = require_sink(call)?;

@@ -5,13 +5,18 @@ use maud::{Markup, html};
 
 use super::attempts::{Attempt, read_attempts, render_attempts};
 use super::delivery::{Delivery, find_deliveries};
-use super::resend::{KEY_IS_BLOCKED, RESEND};
+use super::replay;
 use crate::call::Call;
 use crate::html::{
     format_count, render_action, render_brief, render_code, render_message, render_sink,
     render_time,
 };
 use crate::search::{EventHead, Match};
+
+/// The path of the form that sends an event again.
+pub(super) const RESEND_PATH: &str = "/event/resend";
+pub(super) const KEY_IS_BLOCKED: &str = "the event cannot be sent again, because dead letters \
+     block its key; requeue, skip or drop them first";
 
 /// Returns what happened at each sink to the last of `found`, the result of a search by id.
 pub(super) async fn read_story(call: &Call, found: &[Match]) -> Result<Vec<Delivery>> {
@@ -88,7 +93,10 @@ impl Delivery {
                 h2 { (render_sink(call, &self.sink)) " " (self.render_state()) }
                 (self.explain())
                 @for (job, ..) in &resends {
-                    p { a href=(RESEND.back) { "Replay " (job.id) } " of this event: " (job.state) }
+                    p {
+                        a href=(replay::PAGE.path) { "Replay " (job.id) }
+                        " of this event: " (job.state)
+                    }
                 }
                 @if !failures.is_empty() { (render_attempts(call, &failures, "")) }
                 @if let Some(id) = self.letter_id {
@@ -96,7 +104,7 @@ impl Delivery {
                 } @else if self.is_done() && self.is_key_blocked {
                     p.note { "For now, " (KEY_IS_BLOCKED) "." }
                 } @else if self.is_done() && call.config.source.adapter.has_outbox() {
-                    (render_action(call, "Send again", RESEND.path, &[
+                    (render_action(call, "Send again", RESEND_PATH, &[
                         ("sink", &self.sink),
                         ("id", event.id.as_deref().unwrap_or("")),
                         ("at", &event.appended_at),
