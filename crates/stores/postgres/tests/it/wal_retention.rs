@@ -96,7 +96,7 @@ async fn prune_with_foreign_base(fixture: &Fixture) -> Vec<String> {
 /// A dump of a later time was read into a cluster that was set back.
 async fn from_the_future(fixture: &Fixture) -> Vec<String> {
     insert(&fixture.session, "new").await;
-    write_base(fixture, "sink", ("'9000000000:9000000000:'", "s.system_identifier")).await;
+    write_base(fixture, "sink", ("'900000000000:900000000000:'", "s.system_identifier")).await;
     prune_and_list(fixture).await
 }
 
