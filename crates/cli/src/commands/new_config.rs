@@ -131,10 +131,12 @@ impl Side {
                  source.kind=postgres-feed or --set source.kind=mysql",
             );
         }
-        // A kind that this build lacks has no profile. `check_text` then names its feature.
         let profile = find_sink_profile(kind);
         let url = match &profile {
             Some(sink) => address::respell_sink(sink, spelt).map_err(|why| refuse(why.into()))?,
+            // This build lacks the sink, so its address does not matter. `check_text` names the
+            // missing feature.
+            None if *section == "sink" => String::new(),
             None => address::respell_source(kind, spelt),
         };
         let can_hold_secret = address::can_hold_secret(profile.as_ref(), &url);

@@ -45,6 +45,7 @@ fn the_readmes_steps_deliver_an_event_to_a_webhook() {
 
 #[test]
 fn a_refusal_writes_nothing_and_repeats_no_secret() {
+    let for_kafka = if cfg!(feature = "kafka") { "kafka://HOST:PORT" } else { "--features kafka" };
     for (line, reason) in [
         ("postgres://app:hunter2@localhost/shop -", "env:DATABASE_URL"),
         ("Host=localhost;Password=hunter2 -", "env:DATABASE_URL"),
@@ -54,7 +55,7 @@ fn a_refusal_writes_nothing_and_repeats_no_secret() {
         ("app.db http://localhost/?code=hunter2", "env:DESTINATION_URL"),
         ("app.db http://localhost/hunter2", "env:DESTINATION_URL"),
         ("app.db ${HOME}.jsonl", "env:DESTINATION_URL"),
-        ("app.db kafka://app:hunter2@localhost", "kafka://HOST:PORT"),
+        ("app.db kafka://app:hunter2@localhost", for_kafka),
         ("app.db redis://localhost --set sink.password=hunter2", "would hold a secret"),
         ("app.db - --set hunter2", "sink.KEY=VALUE"),
         ("app.db - --set sink.include_topics=[a,b]", "quote a list"),

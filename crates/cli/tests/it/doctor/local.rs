@@ -183,8 +183,10 @@ fn causes_in_relays_and_consumers_are_named() {
 
     installation.configure(SQLITE, &format!("{TO_FILE}\nname = 'renamed'"));
     let remedy = installation.expect("consumer.stray");
-    installation
-        .run_shell(&format!("{} --yes", extract_between(&remedy, "postrider consumers", "")));
+    installation.run_shell(&format!(
+        "{} --yes",
+        extract_between(&remedy, "postrider consumers remove", "")
+    ));
     installation.expect_healthy();
 }
 
