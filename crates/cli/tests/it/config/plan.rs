@@ -84,6 +84,13 @@ fn start(home: &Home, file: &str) -> RunningProcess {
     relay
 }
 
+/// The database knows a sink only from its first checkpoint on.
+fn wait_for_checkpoint(home: &Home) {
+    eventually("the sink has a checkpoint", || {
+        home.postrider(&["consumers", "list"]).out.contains("webhook").then_some(())
+    });
+}
+
 fn wait_for_accepted(receiver: &Receiver, count: usize) {
     eventually("the events arrive", || (receiver.accepted().len() >= count).then_some(()));
 }
@@ -183,6 +190,7 @@ fn a_sink_that_is_renamed_beside_its_relay_keeps_its_place_dead_letters_and_paus
     home.append(&[("good", "Placed"), ("parked", "Bad")]);
     let relay = start(&home, "postrider.toml");
     relay.wait_for_line("becomes a dead letter");
+    wait_for_checkpoint(&home);
     home.postrider(&["pause", "--key", "paused", "--reason", "audit"]).expect(0);
     home.postrider(&["consumers", "rename", "webhook", "billing"]).expect(0);
     home.append(&[("parked", "Later"), ("paused", "Later"), ("good", "Later")]);
@@ -218,7 +226,11 @@ fn a_sink_that_is_renamed_beside_its_relay_keeps_its_place_dead_letters_and_paus
 fn start_both(home: &Home, files: [String; 2]) -> [RunningProcess; 2] {
     let names = ["postrider.toml", "second.toml"];
     names.iter().zip(files).for_each(|(name, text)| home.write(name, text));
-    let relays = names.map(|name| start(home, name));
+    let relays = names.map(|name| {
+        let relay = start(home, name);
+        wait_for_checkpoint(home);
+        relay
+    });
     eventually("both relays have joined", || {
         let file = Connection::open(home.path("app.db")).expect("opened");
         let sql = "SELECT count(*) FROM postrider_relay WHERE group_name NOT LIKE 'postrider/%'";
