@@ -378,9 +378,9 @@ macro_rules! store_suite {
                 consumers_have_checkpoints_of_their_own
                 progress_accounts_for_every_event
                 a_removed_consumer_is_forgotten
-                a_renamed_consumer_keeps_its_checkpoint_and_its_dead_letters
                 a_consumer_at_work_is_not_removed
-                filtered_events_are_counted_once_and_apart;
+                filtered_events_are_counted_once_and_apart
+                a_renamed_consumer_keeps_its_checkpoint_and_its_dead_letters;
             dead_letters:
                 a_letter_is_kept_whole
                 parking_again_adds_nothing
