@@ -3,9 +3,9 @@
 set nocount on;
 declare @renamed int;
 begin transaction;
+update [changefeed].[dead_letter] set consumer = @P2 where consumer = @P1;
 update [changefeed].[checkpoint] set consumer = @P2 where consumer = @P1;
 set @renamed = @@rowcount;
-update [changefeed].[dead_letter] set consumer = @P2 where consumer = @P1;
 delete from [changefeed].[sink_rate] where consumer = @P1;
 commit transaction;
 select @renamed as renamed;
