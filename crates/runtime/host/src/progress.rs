@@ -268,8 +268,9 @@ impl Progress {
         }
         warnings.extend(setups.find_lasting_conflict(self.now));
         let is_renamed = |name| is_half_renamed(name, &self.controls, config);
-        for name in totals.keys().filter(|_| !config.sinks.is_empty()) {
-            if !config.has_consumer(name) && !setups.is_run_elsewhere(name) && !is_renamed(name) {
+        for name in totals.keys() {
+            let is_missing = !config.sinks.is_empty() && !config.has_consumer(name);
+            if is_missing && !setups.is_run_elsewhere(name) && !is_renamed(name) {
                 warnings.push(describe_stray(name, &totals, config));
             }
         }

@@ -163,13 +163,16 @@ impl Setups {
 
     /// Returns a conflict that a roll-out no longer explains.
     pub(crate) fn find_lasting_conflict(&self, now: Timestamp) -> Option<Notice> {
-        self.find_conflict().filter(|_| now.since(self.live[0].at) >= ROLL_OUT_STEP)
+        let conflict = self.find_conflict()?;
+        (now.since(self.live[0].at) >= ROLL_OUT_STEP).then_some(conflict)
     }
 
     /// Describes a conflict that may still end with a roll-out.
     pub fn describe_fresh_conflict(&self, now: Timestamp) -> Option<String> {
-        let text =
-            self.describe_conflict().filter(|_| self.find_lasting_conflict(now).is_none())?;
+        if self.find_lasting_conflict(now).is_some() {
+            return None;
+        }
+        let text = self.describe_conflict()?;
         Some(format!("{text}, unless a roll-out ends this"))
     }
 }

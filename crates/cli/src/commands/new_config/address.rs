@@ -146,7 +146,7 @@ fn has_form(address: &str, form: AddressForm) -> bool {
 /// When the adapter refuses the address.
 pub(super) fn respell_sink(profile: &SinkProfile, address: &str) -> Result<String, &'static str> {
     let takes_file = profile.address_forms.iter().any(|form| matches!(form, AddressForm::File(_)));
-    let path = find_file_path(address).filter(|_| takes_file);
+    let path = if takes_file { find_file_path(address) } else { None };
     (profile.respell)(path.as_deref().unwrap_or(address))
 }
 

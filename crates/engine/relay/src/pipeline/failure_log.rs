@@ -38,7 +38,7 @@ impl FailureLog {
         let mut shown = lock(&context.status.oldest_failure);
         let newest_since = shown.as_ref().map_or(since, |shown| shown.newest_since.max(since));
         let is_older = self.oldest.is_none_or(|(other, time)| other == lane || since < time);
-        if let Some(shown) = shown.as_mut().filter(|_| !is_older) {
+        if !is_older && let Some(shown) = shown.as_mut() {
             shown.newest_since = newest_since;
             return;
         }

@@ -184,7 +184,8 @@ impl Finding {
 
     /// Shows a link to the page where the cause can be seen or corrected.
     pub(super) fn render_link(&self, call: &Call) -> Markup {
-        if let Some(id) = self.event_id.as_ref().filter(|_| call.config.source.adapter.has_outbox())
+        if call.config.source.adapter.has_outbox()
+            && let Some(id) = &self.event_id
         {
             let url = build_link("/event", &[("id", id)]);
             return html! { a.button href=(url) { "Show the event" } };

@@ -198,7 +198,7 @@ pub(super) async fn find_deliveries(
                 let found = store.at(name, &event.partition, &event.position).await;
                 letter = found.source_context("read a dead letter")?.as_ref().map(Into::into);
             }
-            let confirmed = id.filter(|_| letter.is_none());
+            let confirmed = if letter.is_none() { id } else { None };
             let confirmation = confirmed.and_then(|id| status.find_delivery(name, id));
             let confirmation = confirmation
                 .map(|one| Confirmation { at: format_time(one.at), attempts: one.attempts.into() });
@@ -220,7 +220,11 @@ pub(super) async fn find_deliveries(
                 reason: letter.map(|letter| letter.reason_text().to_owned()),
                 confirmation,
                 is_key_blocked: event.head.key.as_ref().is_some_and(|key| blocked.contains(key)),
-                stuck: id.filter(|_| is_open).and_then(|id| find_stuck(&reasons, name, id)),
+                stuck: if is_open {
+                    id.and_then(|id| find_stuck(&reasons, name, id))
+                } else {
+                    None
+                },
                 ..Delivery::default()
             });
         }

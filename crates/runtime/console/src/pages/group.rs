@@ -225,7 +225,7 @@ async fn read_relays(call: &Call) -> ViewResult {
             if is_this { Some(describe_version()) } else { known.find_version(id.as_str()) };
         let id = id.to_string();
         let reason = reasons.iter().find(|reason| reason.relays.contains(&id));
-        let problem = reason.filter(|_| state != "drained").map(|reason| reason.text.clone());
+        let problem = if state == "drained" { None } else { reason.map(|one| one.text.clone()) };
         relays.push(Relay { id, is_this, state, problem, partitions, setup, version });
     }
     Ok(Box::new(Relays { relays }))

@@ -37,7 +37,10 @@ struct PostedEvent {
 impl Witness {
     /// Returns `None` unless the fault comes from a sink.
     pub(super) fn new(fault: &Fault, relay: &RelayStatus, config: &Config) -> Option<Self> {
-        let sink = fault.sink.clone().filter(|_| fault.is_of_sink)?;
+        if !fault.is_of_sink {
+            return None;
+        }
+        let sink = fault.sink.clone()?;
         let chosen = &config.sinks.iter().find(|one| one.options.name == sink)?.chosen;
         let failures = relay.list_failures(&sink);
         let last = failures.iter().find(|one| one.error.code() == fault.cause);

@@ -52,7 +52,9 @@ impl Counter<'_> {
         }
         // A position in the log is none in the feed, so only the store can count from there. It
         // knows no filter.
-        if let Some(total) = self.totals.get(consumer).filter(|_| log.is_some()) {
+        if log.is_some()
+            && let Some(total) = self.totals.get(consumer)
+        {
             let is_known = total.pending == 0 || sink.rules.filter.is_empty();
             return Ok(is_known.then_some(Count { events: total.pending, is_whole: true }));
         }

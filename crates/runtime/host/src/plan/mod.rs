@@ -129,7 +129,7 @@ impl Plan {
             let dead_letters = totals.get(change.former_name().unwrap_or(&name));
             let dead_letters = dead_letters.map_or(0, |total| total.parked);
             let mut one = SinkPlan { name, change, send: None, again: 0, skipped: 0, dead_letters };
-            if let Some(sink) = sink.filter(|_| is_counted) {
+            if is_counted && let Some(sink) = sink {
                 one.count(sink, &counter).await?;
             }
             plan.sinks.push(one);

@@ -40,7 +40,8 @@ impl Table {
         let envelope = config.envelope;
         let hasher = config.hash_secret.as_ref().and_then(|secret| edition.create_hasher(secret));
         let mut schema = decide_schema((config, edition), relation, current, rule, past)?;
-        schema.form = describe_form(config, hasher.as_ref().filter(|_| !rule.hash.is_empty()));
+        let used_hasher = if rule.hash.is_empty() { None } else { hasher.as_ref() };
+        schema.form = describe_form(config, used_hasher);
         if hasher.is_none() {
             refuse_hashed_columns(&schema, relation, rule)?;
         }

@@ -82,7 +82,7 @@ impl TableBuilder {
             (Some(narrowed), needs_snapshot.then_some(Omission::Values))
         };
         // A dropped table can't be read again.
-        Ok((table, omission.filter(|_| current.is_some())))
+        Ok((table, if current.is_some() { omission } else { None }))
     }
 
     /// Returns the table as the catalog has it, or `None` if it has been dropped.

@@ -97,7 +97,8 @@ impl ChunkReader<'_> {
         let state = self.states.get(&info.id).cloned().unwrap_or_default();
         // The snapshot and the single rows take turns, so that neither holds up the other.
         let schedule = self.snapshots.schedule_mut(info.id);
-        let job = state.jobs.first().filter(|_| state.reread.is_empty() || schedule.is_jobs_turn);
+        let is_jobs_turn = state.reread.is_empty() || schedule.is_jobs_turn;
+        let job = if is_jobs_turn { state.jobs.first() } else { None };
         schedule.is_jobs_turn = job.is_none();
         let limit = schedule.chunk_rows.min(transaction.rows_left);
 
