@@ -220,6 +220,11 @@ impl SinkProbes {
         probe.is_checking = false;
         probe.checked_at = Some(began);
         probe.is_unproven &= error.is_some();
+        if probe.error.is_some() && error.is_none() {
+            // The events failed while the sink was out of reach. They must not count as refusals,
+            // which would keep the relay aside after the repair.
+            probe.failed_at = None;
+        }
         probe.error = error.map(|error| (error, since));
         Some(())
     }
