@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_core::{
-    Acquired, AttemptLog, BatchLimit, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress,
-    DeadLetter, DeadLetterFilter, DeadLetterHead, DeadLetterId, DeadLetterState, DeadLetters,
-    GroupName, HeldLease, History, HistoryRow, Key, LeaseInfo, Leases, NewDeadLetter, PartitionId,
-    Position, Pruned, RelayId, Renewal, Result, Retention, RetentionPolicy, Successor, Tally,
+    Acquired, Advance, AttemptLog, BatchLimit, Checkpoint, Checkpoints, ConsumerName,
+    ConsumerProgress, DeadLetter, DeadLetterFilter, DeadLetterHead, DeadLetterId, DeadLetterState,
+    DeadLetters, GroupName, HeldLease, History, HistoryRow, Key, LeaseInfo, Leases, NewDeadLetter,
+    PartitionId, Position, Pruned, RelayId, Renewal, Result, Retention, RetentionPolicy, Successor,
+    Tally,
 };
 
 use super::Faulty;
@@ -121,6 +122,15 @@ impl<S: Checkpoints + ?Sized> Checkpoints for Faulty<S> {
     ) -> Result<()> {
         let call = self.inner.advance_filtered(lease, consumer, to, tally, filtered);
         self.call_with_faults("moving a checkpoint", call).await
+    }
+
+    async fn advance_together(
+        &self,
+        consumer: &ConsumerName,
+        advances: &[Advance],
+    ) -> Result<Vec<PartitionId>> {
+        let call = self.inner.advance_together(consumer, advances);
+        self.call_with_faults("moving checkpoints", call).await
     }
 
     async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {

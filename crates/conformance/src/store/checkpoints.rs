@@ -2,9 +2,11 @@
 //!
 //! Invariant: published + filtered + parked + dropped + pending = appended, at every moment.
 
+use std::sync::Arc;
+
 use postrider_core::{
-    Checkpoints, ConsumerProgress, DeadLetterFilter, DeadLetterState, DeadLetters, ErrorKind, Key,
-    Leases, Tally,
+    Advance, Checkpoints, ConsumerProgress, DeadLetterFilter, DeadLetterState, DeadLetters,
+    ErrorKind, Key, Leases, Tally,
 };
 
 use super::dead_letters::dead_letter;
@@ -175,6 +177,53 @@ pub async fn filtered_events_are_counted_once_and_apart<H: StoreHarness>() {
     }
     assert_eq!(kept.published, 3);
     assert_eq!(Vec::from_iter(filtered), [(sink, 4)]);
+}
+
+/// One write moves the checkpoints of several partitions, and counts nothing twice. It moves none
+/// under a lost lease, and none back.
+pub async fn checkpoints_that_move_together_are_each_fenced<H: StoreHarness>() {
+    let harness = H::fresh(4).await;
+    append(&harness, &Vec::from_iter((0..96).map(|n| event(&format!("k{n}"), n)))).await;
+    let store = harness.store();
+    let sink = consumer("sink");
+    let mut partitions = Vec::new();
+    for index in 0..4 {
+        let records = read_all(&*store, &partition(index, 4)).await;
+        let held = acquire_lease(&harness, &partition(index, 4), "one", TTL).await;
+        advance(&harness, &held, &sink, &records[0].position, 1).await;
+        partitions.push((Arc::new(held), records));
+    }
+    let to_round = |places: [usize; 4]| {
+        let moves = partitions.iter().zip(places).map(|((lease, records), place)| Advance {
+            lease: Arc::clone(lease),
+            to: records[place].position.clone(),
+            tally: Tally { published: 1, parked: 0 },
+            filtered: 2,
+        });
+        Vec::from_iter(moves)
+    };
+    let expect_places = async |places: [usize; 4]| {
+        for ((lease, records), place) in partitions.iter().zip(places) {
+            let kept = store.checkpoint(&sink, lease.partition()).await.expect("readable");
+            let kept = kept.map(|kept| (kept.position, kept.published));
+            assert_eq!(kept, Some((records[place].position.clone(), place as u64 + 1)));
+        }
+    };
+    let moved = store.advance_together(&sink, &to_round([1; 4])).await.expect("written");
+    if !H::MOVES_CHECKPOINTS_TOGETHER {
+        assert_eq!(moved, []);
+        return expect_places([0; 4]).await;
+    }
+    assert_eq!(moved.len(), 4);
+    store.advance_together(&sink, &to_round([1; 4])).await.expect("repeated");
+    expect_places([1; 4]).await;
+    assert_eq!(Vec::from_iter(store.count_filtered().await.expect("counted")), [(sink.clone(), 8)]);
+
+    // The same holder acquires the last lease again, so only its epoch tells the two apart.
+    acquire_lease(&harness, &partition(3, 4), "one", TTL).await;
+    let moved = store.advance_together(&sink, &to_round([2, 2, 0, 2])).await.unwrap_or_default();
+    assert!(!moved.contains(&partition(2, 4)) && !moved.contains(&partition(3, 4)), "{moved:?}");
+    expect_places([2, 2, 1, 1]).await;
 }
 
 /// The new name continues where the old one was, and its parked key stays blocked. A store may

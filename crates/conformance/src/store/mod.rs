@@ -108,6 +108,10 @@ pub trait StoreHarness: Sized + Send + Sync + 'static {
     /// they are skipped.
     const REQUIRES_OPTIONAL: bool = false;
 
+    /// Whether the store moves several checkpoints in one write. Not public API.
+    #[doc(hidden)]
+    const MOVES_CHECKPOINTS_TOGETHER: bool = false;
+
     /// Creates an empty store with this many partitions.
     async fn fresh(partitions: u32) -> Self;
 
@@ -380,6 +384,7 @@ macro_rules! store_suite {
                 a_removed_consumer_is_forgotten
                 a_consumer_at_work_is_not_removed
                 filtered_events_are_counted_once_and_apart
+                checkpoints_that_move_together_are_each_fenced
                 a_renamed_consumer_keeps_its_checkpoint_and_its_dead_letters;
             dead_letters:
                 a_letter_is_kept_whole

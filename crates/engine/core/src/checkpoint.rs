@@ -4,6 +4,7 @@
 //! Invariant: a checkpoint never moves back, and is only written under a held lease.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use async_trait::async_trait;
 
@@ -16,6 +17,20 @@ pub struct Tally {
     pub published: u64,
     /// The number of events that became dead letters (parked, waiting or skipped).
     pub parked: u64,
+}
+
+/// One move of a checkpoint, for [`Checkpoints::advance_together`]. Not public API.
+#[doc(hidden)]
+#[derive(Debug, Clone)]
+pub struct Advance {
+    /// The lease of the checkpoint's partition.
+    pub lease: Arc<HeldLease>,
+    /// The new position.
+    pub to: Position,
+    /// What happened to the records since the last checkpoint.
+    pub tally: Tally,
+    /// How many of those records the consumer's filter left out.
+    pub filtered: u64,
 }
 
 /// A consumer's durable position in one partition.
@@ -93,6 +108,18 @@ pub trait Checkpoints: Send + Sync {
     ) -> Result<()> {
         let tally = Tally { published: tally.published + filtered, ..tally };
         self.advance(lease, consumer, to, tally).await
+    }
+
+    /// Moves a consumer's checkpoints of several partitions in one write, and returns the
+    /// partitions whose checkpoint is now at its new position. Each move is fenced by its own
+    /// lease, and all leases have the same group and holder. Not public API.
+    ///
+    /// A store may leave out any move, and must leave out one that [`advance`](Self::advance) would
+    /// refuse. The caller repeats such a move alone, which gives the reason. After an error it
+    /// repeats all of them. The default implementation leaves out all.
+    #[doc(hidden)]
+    async fn advance_together(&self, _: &ConsumerName, _: &[Advance]) -> Result<Vec<PartitionId>> {
+        Ok(Vec::new())
     }
 
     /// Returns how many events each consumer's filter has left out, over all partitions including

@@ -55,6 +55,8 @@ pub mod ulid;
 mod unroutable;
 
 pub use backoff::{Backoff, Retry};
+#[doc(hidden)]
+pub use checkpoint::Advance;
 pub use checkpoint::{Checkpoint, Checkpoints, ConsumerProgress, Tally};
 pub use clock::Clock;
 pub use code::{Code, Level, Notice, Step};

@@ -17,6 +17,7 @@ use crate::metrics::Labels;
 use crate::options::SinkOptions;
 use crate::rules::{RateLimit, SinkRules};
 use crate::status::RelayStatus;
+use crate::store::rounds::CheckpointRounds;
 
 /// How long closing a replaced sink may take. The sink has nothing left to send by then, and the
 /// new sink must start even if the close hangs.
@@ -33,6 +34,7 @@ pub(crate) struct SinkEntry {
     pub(crate) reserve: MemoryReserve,
     pub(crate) outage: SharedOutage,
     pub(crate) quota: Quota,
+    pub(crate) rounds: CheckpointRounds,
     /// Each pipeline of the sink holds a receiver, so the channel closes when the last pipeline
     /// ends.
     pub(crate) users: watch::Sender<()>,
@@ -45,7 +47,8 @@ impl SinkEntry {
         let users = watch::Sender::new(());
         let limiter = rules.rate.map(|rate| Arc::new(RateLimiter::new(rate, options.name.clone())));
         let quota = Quota::default();
-        Arc::new(Self { options, rules, limiter, sink, reserve, outage, quota, users })
+        let rounds = CheckpointRounds::default();
+        Arc::new(Self { options, rules, limiter, sink, reserve, outage, quota, rounds, users })
     }
 
     async fn close(&self) {

@@ -81,6 +81,7 @@ impl RelayWork {
                 lease: Arc::clone(&held.lease),
                 consumer: options.name.clone(),
                 status: Arc::clone(&status),
+                rounds: entry.rounds.clone(),
             },
             trust: Arc::clone(&held.trust),
             news: Arc::clone(&held.news),

@@ -8,8 +8,8 @@ use async_trait::async_trait;
 use postrider_core::store::{moved_back_error, still_active_error};
 use postrider_core::ulid::Ulid;
 use postrider_core::{
-    Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, HeldLease, PartitionId, Position,
-    Result, Successor, Tally,
+    Advance, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, HeldLease, PartitionId,
+    Position, Result, Successor, Tally,
 };
 
 use crate::MemoryStore;
@@ -62,6 +62,20 @@ impl Checkpoints for MemoryStore {
         row.updated_at = now;
         row.advanced_under = Some((lease.group().clone(), lease.epoch()));
         Ok(())
+    }
+
+    async fn advance_together(
+        &self,
+        consumer: &ConsumerName,
+        advances: &[Advance],
+    ) -> Result<Vec<PartitionId>> {
+        let mut moved = Vec::new();
+        for Advance { lease, to, tally, filtered } in advances {
+            if self.advance_filtered(lease, consumer, to, *tally, *filtered).await.is_ok() {
+                moved.push(lease.partition().clone());
+            }
+        }
+        Ok(moved)
     }
 
     async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {

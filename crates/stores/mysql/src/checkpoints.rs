@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use postrider_core::store::{moved_back_error, still_active_error};
 use postrider_core::{
-    Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Error, HeldLease, PartitionId,
-    Position, Result, Successor, Tally,
+    Advance, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Error, HeldLease,
+    PartitionId, Position, Result, Successor, Tally,
 };
 
 use crate::connections::Session;
@@ -99,6 +99,14 @@ impl Checkpoints for MySqlStore {
         let group = lease.group().as_str();
         session.execute(&sql, values![bytes, added.0, added.1, group, consumer, partition]).await?;
         self.commit_fenced(session, lease).await
+    }
+
+    async fn advance_together(
+        &self,
+        consumer: &ConsumerName,
+        advances: &[Advance],
+    ) -> Result<Vec<PartitionId>> {
+        self.write_round(consumer, advances).await
     }
 
     async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {

@@ -5,6 +5,7 @@
 //! epoch, and its column `writes` must count every write that the database has acknowledged under
 //! that epoch. A lower count shows that a failover or restore has lost writes.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -137,10 +138,10 @@ impl MySqlStore {
         Ok(news)
     }
 
-    /// Renews the leases in one statement, and returns whether all were renewed. The condition is
-    /// that of `IS_HELD` without repetitions, because MariaDB copies its text into the binlog.
-    async fn renew_all(&self, leases: &[&HeldLease], ttl: Duration) -> Result<bool> {
-        let mut values = values![to_i64(ttl.as_millis())];
+    /// Returns the condition that finds those of `leases` that are still held, and adds its
+    /// `values`. It is `IS_HELD` without repetitions, because MariaDB copies its text into the
+    /// binlog.
+    fn format_held(&self, leases: &[&HeldLease], values: &mut Vec<Value>) -> String {
         let mut holders = Vec::new();
         for held in leases.chunk_by(|a, b| a.group() == b.group() && a.holder() == b.holder()) {
             let any = vec!["partition_id=? AND epoch=? AND writes>=?"; held.len()].join(" OR ");
@@ -151,10 +152,34 @@ impl MySqlStore {
                 values.extend(values![key.partition, key.epoch, self.losses().count_writes(lease)]);
             }
         }
+        format!("expires_ms > 0 AND ({})", holders.join(" OR "))
+    }
+
+    /// Locks those of one group's leases that are still held, and returns each one's count of
+    /// writes.
+    pub(crate) async fn lock_held(
+        &self,
+        session: &mut Session<'_>,
+        leases: &[&HeldLease],
+    ) -> Result<HashMap<PartitionId, u64>> {
+        if leases.is_empty() {
+            return Ok(HashMap::new());
+        }
+        let mut values = Vec::new();
+        let is_held = self.format_held(leases, &mut values);
         let sql = format!(
-            "UPDATE postrider_leases SET expires_ms = {NOW} + ? WHERE expires_ms > 0 AND ({})",
-            holders.join(" OR ")
+            "SELECT partition_id, writes FROM postrider_leases FORCE INDEX (PRIMARY)
+            WHERE {is_held} FOR UPDATE"
         );
+        let rows = session.query(&sql, values).await?;
+        rows.iter().map(|row| Ok((row.read_name(0)?, row.read_count(1)?))).collect()
+    }
+
+    /// Renews the leases in one statement, and returns whether all were renewed.
+    async fn renew_all(&self, leases: &[&HeldLease], ttl: Duration) -> Result<bool> {
+        let mut values = values![to_i64(ttl.as_millis())];
+        let is_held = self.format_held(leases, &mut values);
+        let sql = format!("UPDATE postrider_leases SET expires_ms = {NOW} + ? WHERE {is_held}");
         let mut session = self.inner.lease_pool.take("renew the leases").await?;
         Ok(session.execute(&sql, values).await? == leases.len() as u64)
     }

@@ -11,6 +11,7 @@ mod advice;
 mod append;
 mod bounds;
 mod bridge;
+mod checkpoint_round;
 mod checkpoints;
 pub mod codes;
 mod commit_probe;

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use postrider_core::store::{LeaseKey, moved_back_error, still_active_error, to_i64, to_timestamp};
 use postrider_core::{
-    Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Error, HeldLease, PartitionId,
-    Position, Result, Successor, Tally,
+    Advance, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Error, HeldLease,
+    PartitionId, Position, Result, Successor, Tally,
 };
 use postrider_postgres_session::{Frequency, Param, ReadCell, only_row, to_column};
 use tokio_postgres::Row;
@@ -348,6 +348,14 @@ impl Checkpoints for PostgresStore {
             return Err(moved_back_error(consumer.as_str(), lease.partition(), to));
         }
         Ok(())
+    }
+
+    async fn advance_together(
+        &self,
+        consumer: &ConsumerName,
+        advances: &[Advance],
+    ) -> Result<Vec<PartitionId>> {
+        self.write_round(consumer, advances).await
     }
 
     async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {

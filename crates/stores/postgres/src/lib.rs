@@ -11,6 +11,7 @@ mod advice;
 mod append;
 #[cfg(feature = "sqlx")]
 mod append_sqlx;
+mod checkpoint_round;
 mod checkpoints;
 mod chunks;
 mod commit_probe;

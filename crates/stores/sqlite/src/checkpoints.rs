@@ -10,13 +10,13 @@ use postrider_core::store::{
     find_successor, moved_back_error, still_active_error, to_i64, to_timestamp,
 };
 use postrider_core::{
-    Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, HeldLease, Key, PartitionId, Position,
-    Result, Successor, Tally,
+    Advance, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, HeldLease, Key, PartitionId,
+    Position, Result, Successor, Tally,
 };
 use rusqlite::{Connection, Transaction};
 
 use crate::error::map_error;
-use crate::leases::find_lease;
+use crate::leases::{find_lease, is_newest};
 use crate::statements::prepare;
 use crate::{SqliteStore, partitions, positions};
 
@@ -62,6 +62,27 @@ const ADVANCE: &str = "INSERT INTO main.postrider_checkpoint
         filtered = filtered + iif(position IS excluded.position, 0, excluded.filtered),
         lease_group = excluded.lease_group, updated_ms = excluded.updated_ms
     WHERE position IS NULL OR position <= excluded.position";
+
+/// Runs [`ADVANCE`]. Returns false if the checkpoint would move back.
+fn try_advance(
+    tx: &Transaction<'_>,
+    lease: &HeldLease,
+    consumer: &ConsumerName,
+    to: &Position,
+    (tally, filtered): (Tally, u64),
+    now_ms: i64,
+) -> Result<bool> {
+    let moved = prepare(tx, "move the checkpoint", ADVANCE)?.execute((
+        consumer.as_str(),
+        lease.partition().as_str(),
+        to.as_bytes(),
+        to_i64(tally.published),
+        lease.group().as_str(),
+        now_ms,
+        to_i64(filtered),
+    ))?;
+    Ok(moved > 0)
+}
 
 fn finish(
     tx: &Transaction<'_>,
@@ -182,19 +203,33 @@ impl Checkpoints for SqliteStore {
         let consumer = consumer.clone();
         let to = to.clone();
         self.write_fenced(lease, move |tx, lease, now_ms| {
-            let moved = prepare(tx, "move the checkpoint", ADVANCE)?.execute((
-                consumer.as_str(),
-                lease.partition().as_str(),
-                to.as_bytes(),
-                to_i64(tally.published),
-                lease.group().as_str(),
-                now_ms,
-                to_i64(filtered),
-            ))?;
-            if moved == 0 {
+            if !try_advance(tx, lease, &consumer, &to, (tally, filtered), now_ms)? {
                 return Err(moved_back_error(consumer.as_str(), lease.partition(), &to));
             }
             Ok(())
+        })
+        .await
+    }
+
+    async fn advance_together(
+        &self,
+        consumer: &ConsumerName,
+        advances: &[Advance],
+    ) -> Result<Vec<PartitionId>> {
+        let consumer = consumer.clone();
+        let advances = advances.to_vec();
+        let now_ms = self.inner.clock.wall_ms();
+        self.write_tx(move |tx| {
+            let mut moved = Vec::new();
+            for Advance { lease, to, tally, filtered } in &advances {
+                to.to_ulid()?;
+                if is_newest(tx, lease)?
+                    && try_advance(tx, lease, &consumer, to, (*tally, *filtered), now_ms)?
+                {
+                    moved.push(lease.partition().clone());
+                }
+            }
+            Ok(moved)
         })
         .await
     }

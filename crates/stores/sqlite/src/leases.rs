@@ -20,11 +20,14 @@ use crate::statements::prepare;
 /// Refuses a write under a lease that is not the newest. Called inside the IMMEDIATE transaction
 /// of that write, so that nobody can take the lease over in between.
 pub(crate) fn fence(tx: &Connection, lease: &HeldLease) -> Result<()> {
+    if is_newest(tx, lease)? { Ok(()) } else { Err(fenced_error(lease)) }
+}
+
+pub(crate) fn is_newest(tx: &Connection, lease: &HeldLease) -> Result<bool> {
     let sql = "SELECT 1 FROM main.postrider_lease
         WHERE group_name = ?1 AND partition = ?2 AND holder = ?3 AND epoch = ?4
             AND released = 0";
-    let is_newest = prepare(tx, "check the lease", sql)?.has_row(to_params(lease))?;
-    if is_newest { Ok(()) } else { Err(fenced_error(lease)) }
+    prepare(tx, "check the lease", sql)?.has_row(to_params(lease))
 }
 
 fn to_params(lease: &HeldLease) -> (&str, &str, &str, i64) {

@@ -10,8 +10,8 @@ use postrider_core::store::{
     LeaseKey, moved_back_error, still_active_error, to_i64, to_timestamp, unknown_partition_error,
 };
 use postrider_core::{
-    Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, HeldLease, PartitionId, Position,
-    Result, Successor, Tally,
+    Advance, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, HeldLease, PartitionId,
+    Position, Result, Successor, Tally,
 };
 use serde::Serialize;
 use tiberius::Row;
@@ -29,6 +29,16 @@ struct SuccessorRow<'a> {
     p: &'a str,
     i: u32,
     c: u32,
+}
+
+/// A move of a checkpoint as `checkpoint_round.sql` reads it.
+#[derive(Serialize)]
+struct MoveRow<'a> {
+    place: usize,
+    partition: &'a str,
+    epoch: i64,
+    published: i64,
+    filtered: i64,
 }
 
 fn decode_progress(row: &Row) -> Result<ConsumerProgress> {
@@ -106,6 +116,28 @@ impl Checkpoints for SqlServerStore {
             return Err(moved_back_error(consumer.as_str(), lease.partition(), to));
         }
         Ok(())
+    }
+
+    async fn advance_together(
+        &self,
+        consumer: &ConsumerName,
+        advances: &[Advance],
+    ) -> Result<Vec<PartitionId>> {
+        check_no_trailing_space("consumer", consumer.as_str())?;
+        let Some(Advance { lease: first, .. }) = advances.first() else { return Ok(Vec::new()) };
+        let mut positions = Vec::with_capacity(16 * advances.len());
+        let mut moves = Vec::with_capacity(advances.len());
+        for (place, Advance { lease, to, tally, filtered }) in advances.iter().enumerate() {
+            positions.extend(to.to_ulid()?.to_bytes());
+            let LeaseKey { partition, epoch, .. } = LeaseKey::from_lease(lease);
+            let [published, filtered] = [tally.published, *filtered].map(to_i64);
+            moves.push(MoveRow { place, partition, epoch, published, filtered });
+        }
+        let moves = serde_json::to_string(&moves).expect("texts always serialise");
+        let LeaseKey { group, holder, .. } = LeaseKey::from_lease(first);
+        let params: [Param<'_>; 5] = [&group, &holder, &consumer.as_str(), &moves, &positions];
+        let rows = self.select("move the checkpoints", sql::CHECKPOINT_ROUND, &params).await?;
+        rows.iter().map(|row| PartitionId::new(get_text(row, 0, "partition")?)).collect()
     }
 
     async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {

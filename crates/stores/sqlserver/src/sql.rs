@@ -29,6 +29,7 @@ texts! {
     CHECKPOINT_READ = "checkpoint_read";
     CHECKPOINT_REMOVE = "checkpoint_remove";
     CHECKPOINT_RENAME = "checkpoint_rename";
+    CHECKPOINT_ROUND = "checkpoint_round";
     COMMIT = "commit";
     DEAD_LETTER_AT = "dead_letter_at";
     DEAD_LETTER_ATTEMPTS = "dead_letter_attempts";

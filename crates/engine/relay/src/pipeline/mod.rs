@@ -183,7 +183,12 @@ impl Pipeline {
             releases: ReleaseReader::new(&context.writer),
             window: Window::default(),
             ops: StoreOps::new(context.writer.clone(), blocking),
-            checkpoints: CheckpointTimer::new(context.checkpoint_every, now),
+            checkpoints: CheckpointTimer::new(
+                context.checkpoint_every,
+                context.writer.rounds.clone(),
+                context.partitions,
+                now,
+            ),
             context,
         })
     }

@@ -5,3 +5,4 @@ mod pace;
 mod repeats;
 pub(crate) mod retention;
 mod rollback;
+pub(crate) mod rounds;

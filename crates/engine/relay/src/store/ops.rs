@@ -11,16 +11,16 @@ use fail::fail_point;
 use futures_util::future::{BoxFuture, Fuse, FusedFuture};
 use futures_util::{FutureExt, TryFutureExt};
 use postrider_core::{
-    AttemptLog, Backoff, Clock, ConsumerName, Control, DeadLetterFilter, DeadLetterId,
+    Advance, AttemptLog, Backoff, Clock, ConsumerName, Control, DeadLetterFilter, DeadLetterId,
     DeadLetterState, Error, ErrorKind, Evidence, FailedAttempt, HeldLease, Key, NewDeadLetter,
     Position, RelayStore, Result, Retry, Successor, Tally,
 };
 use tokio::sync::Mutex;
 
 use crate::status::PipelineStatus;
-use crate::store::pace::CheckpointPace;
 use crate::store::repeats::Repeats;
 use crate::store::rollback::RollbackWatch;
+use crate::store::rounds::CheckpointRounds;
 use crate::window::{self, Seq};
 
 /// The waits after failed calls to the database. A wait that the database asks for is limited,
@@ -79,6 +79,8 @@ pub(crate) enum StoreOp {
         end: Seq,
         tally: Tally,
         filtered: u64,
+        /// Whether other partitions of the sink may write their checkpoints at the same time.
+        is_in_round: bool,
     },
     /// Marks the partition as finished, and creates its successors' checkpoints.
     Finish { successors: Vec<Successor> },
@@ -92,6 +94,7 @@ pub(crate) struct StoreWriter {
     pub(crate) lease: Arc<HeldLease>,
     pub(crate) consumer: ConsumerName,
     pub(crate) status: Arc<PipelineStatus>,
+    pub(crate) rounds: CheckpointRounds,
 }
 
 /// The state that a pipeline's writes keep from one write to the next.
@@ -138,13 +141,19 @@ impl StoreWriter {
                 };
                 store.dead_letters.requeue(&filter).await.map(drop)
             }
-            StoreOp::Advance { to, end, tally, filtered } => {
+            StoreOp::Advance { to, end, tally, filtered, is_in_round } => {
                 watch.check(self).await?;
                 fail_point!("relay::before_checkpoint");
                 let removed = repeats.remove_below(self, *end).await?;
                 let parked = tally.parked.saturating_sub(removed);
                 let tally = Tally { published: tally.published + removed, parked };
-                store.checkpoints.advance_filtered(lease, consumer, to, tally, *filtered).await?;
+                let lease = Arc::clone(lease);
+                let advance = Advance { lease, to: to.clone(), tally, filtered: *filtered };
+                if *is_in_round {
+                    self.rounds.write_together(self, &advance).await?;
+                } else {
+                    self.rounds.write_alone(self, &advance).await?;
+                }
                 repeats.record_checkpoint(*end);
                 fail_point!("relay::after_checkpoint");
                 watch.check(self).await
@@ -197,9 +206,6 @@ pub(crate) struct StoreOps {
     memory: Arc<Mutex<WriteMemory>>,
     queue: VecDeque<StoreOp>,
     writing: Fuse<BoxFuture<'static, (StoreOp, Result<()>)>>,
-    /// When the current write began.
-    began: Duration,
-    pub(crate) pace: CheckpointPace,
     /// The size of the dead letters that are queued or being written. It counts towards the
     /// pipeline's memory budget.
     pub(crate) bytes: usize,
@@ -243,8 +249,6 @@ impl StoreOps {
             memory: Arc::new(Mutex::new(memory)),
             queue: VecDeque::new(),
             writing: Fuse::terminated(),
-            began: Duration::ZERO,
-            pace: CheckpointPace::default(),
             bytes: 0,
             log_bytes: 0,
             records: 0,
@@ -273,8 +277,14 @@ impl StoreOps {
                 ids.extend(more);
             }
             (
-                Some(StoreOp::Advance { to, end, tally, filtered }),
-                StoreOp::Advance { to: further, end: later, tally: more, filtered: more_filtered },
+                Some(StoreOp::Advance { to, end, tally, filtered, .. }),
+                StoreOp::Advance {
+                    to: further,
+                    end: later,
+                    tally: more,
+                    filtered: more_filtered,
+                    ..
+                },
             ) => {
                 *to = further;
                 *end = later;
@@ -291,12 +301,8 @@ impl StoreOps {
         if self.writing.is_terminated() {
             let Some(op) = self.queue.pop_front() else { return std::future::pending().await };
             self.writing = self.writer.clone().write(op, Arc::clone(&self.memory)).boxed().fuse();
-            self.began = self.writer.clock.elapsed();
         }
         let done = (&mut self.writing).await;
-        if matches!(done.0, StoreOp::Advance { .. }) {
-            self.pace.record(self.writer.clock.elapsed().saturating_sub(self.began));
-        }
         self.bytes -= cost_bytes(&done.0);
         self.log_bytes -= measure_logs(&done.0);
         self.records -= covered_records(&done.0);

@@ -19,7 +19,7 @@ const MAX_FACTOR: u32 = 10;
 /// The interval between checkpoints never grows beyond this.
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The speed of one pipeline's checkpoint writes.
+/// The speed of one sink's checkpoint writes.
 #[derive(Debug)]
 pub(crate) struct CheckpointPace {
     fastest: Duration,

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_core::{
-    Acquired, BatchLimit, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, DeadLetter,
-    DeadLetterFilter, DeadLetterId, DeadLetterState, DeadLetters, Error, GroupName, Heartbeat,
-    HeldLease, History, HistoryRow, Key, LeaseInfo, Leases, NewDeadLetter, News, PartitionId,
-    Position, Pruned, RelayId, Renewal, Result, Retention, RetentionPolicy, Successor, Tally,
+    Acquired, Advance, BatchLimit, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress,
+    DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState, DeadLetters, Error, GroupName,
+    Heartbeat, HeldLease, History, HistoryRow, Key, LeaseInfo, Leases, NewDeadLetter, News,
+    PartitionId, Position, Pruned, RelayId, Renewal, Result, Retention, RetentionPolicy, Successor,
+    Tally,
 };
 use postrider_store_memory::MemoryStore;
 
@@ -137,6 +138,15 @@ impl Checkpoints for HookedStore {
     ) -> Result<()> {
         self.run_hook(Call::Other("advance")).await?;
         self.inner.advance(lease, consumer, to, tally).await
+    }
+
+    async fn advance_together(
+        &self,
+        consumer: &ConsumerName,
+        advances: &[Advance],
+    ) -> Result<Vec<PartitionId>> {
+        self.run_hook(Call::Other("advance")).await?;
+        self.inner.advance_together(consumer, advances).await
     }
 
     async fn finish(

@@ -24,6 +24,7 @@ mod redelivery;
 mod replaying;
 mod restores;
 mod retention;
+mod rounds;
 mod routes;
 mod rules;
 mod stalls;

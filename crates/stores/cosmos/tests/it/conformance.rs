@@ -567,6 +567,7 @@ postrider_conformance::store_suite!(
     a_late_commit_is_not_skipped = "a record has several positions",
     concurrent_readers_agree = "a record has several positions",
     a_replay_is_identical_from_every_record = "a record has several positions",
+    checkpoints_that_move_together_are_each_fenced = "each range's checkpoint is written alone",
     positions_are_ulids_that_grow = "positions are not ULIDs",
     a_position_beyond_the_head_is_refused = "positions are not ULIDs",
     a_position_that_names_nothing_is_refused = "positions are not ULIDs",

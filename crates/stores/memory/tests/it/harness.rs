@@ -26,6 +26,7 @@ impl StoreHarness for MemoryHarness {
     type Store = MemoryStore;
     type Transaction = MemoryTransaction;
     const REQUIRES_OPTIONAL: bool = true;
+    const MOVES_CHECKPOINTS_TOGETHER: bool = true;
 
     async fn fresh(partitions: u32) -> Self {
         let clock = Arc::new(ManualClock::default());

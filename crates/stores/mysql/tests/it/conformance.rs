@@ -30,6 +30,7 @@ impl<const SERVER: usize> StoreHarness for Harness<SERVER> {
     type Store = MySqlStore;
     type Transaction = Conn;
     const REQUIRES_OPTIONAL: bool = true;
+    const MOVES_CHECKPOINTS_TOGETHER: bool = true;
 
     async fn fresh(partitions: u32) -> Self {
         let mut fixture = Fixture::quick(SERVERS[SERVER], partitions).await;

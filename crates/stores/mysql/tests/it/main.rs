@@ -26,6 +26,7 @@ mod batches;
 mod cancelled;
 #[cfg(feature = "kind")]
 mod catalogue;
+mod checkpoint_round;
 mod conformance;
 mod copies;
 #[cfg(feature = "kind")]

@@ -90,6 +90,7 @@ impl<const VERSION: u32, const IS_FULL: bool> StoreHarness for PostgresHarness<V
     type Store = PostgresStore;
     type Transaction = OpenTransaction;
     const REQUIRES_OPTIONAL: bool = true;
+    const MOVES_CHECKPOINTS_TOGETHER: bool = true;
 
     async fn fresh(partitions: u32) -> Self {
         let version = Version::ALL.into_iter().find(|version| version.major() == VERSION);

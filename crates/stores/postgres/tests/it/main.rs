@@ -17,6 +17,7 @@ mod batches;
 mod by_sql;
 mod cancelled;
 mod catalogue;
+mod checkpoint_round;
 mod conformance;
 mod connections;
 mod copies;

@@ -73,6 +73,7 @@ impl StoreHarness for SqliteHarness {
     type Store = SqliteStore;
     type Transaction = OpenTransaction;
     const REQUIRES_OPTIONAL: bool = true;
+    const MOVES_CHECKPOINTS_TOGETHER: bool = true;
 
     async fn fresh(partitions: u32) -> Self {
         let fixture = Fixture::new(partitions).await;
