@@ -79,7 +79,7 @@ impl CommitProbe {
         }
     }
 
-    fn measure_silence(&self) -> Duration {
+    pub(crate) fn measure_silence(&self) -> Duration {
         self.newest.map_or(Duration::ZERO, |(_, since)| since.elapsed())
     }
 

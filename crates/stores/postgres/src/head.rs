@@ -4,12 +4,12 @@
 //! Invariant: the answer "nothing new" comes from a refresh that began after the caller asked. A
 //! tick is committed before any reader learns of it.
 
+use std::sync::Mutex as StdMutex;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::{Mutex as StdMutex, PoisonError};
 use std::time::Duration;
 
 use postrider_core::store::choose_probe_interval;
-use postrider_core::{Error, Notice, Result};
+use postrider_core::{Error, Notice, Result, lock};
 use postrider_postgres_session::{CopyNumber, Frequency, Param, ReadCell, only_row};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::Instant;
@@ -26,6 +26,9 @@ const PACING_INTERVAL: Duration = Duration::from_millis(20);
 /// after each poll that finds nothing.
 const MIN_POLL_PAUSE: Duration = Duration::from_millis(5);
 const MAX_POLL_PAUSE: Duration = Duration::from_secs(1);
+/// For this long after a tick, the next event is so likely that a probe would usually only add a
+/// statement to the next tick. So the relay asks for that tick instead.
+const FLOWING_FOR: Duration = Duration::from_millis(40);
 /// The pause before another attempt while a different session creates a tick. That session usually
 /// commits within this time.
 const TICK_LOCK_PAUSE: Duration = Duration::from_millis(3);
@@ -68,6 +71,8 @@ pub(crate) struct FeedHead {
     /// When this process requested the last tick that it created. Measuring from the answer instead
     /// would add the time of each commit to the interval.
     last_tick_at: StdMutex<Option<Instant>>,
+    /// When this process last asked for a tick, whatever the answer was.
+    last_asked_at: StdMutex<Option<Instant>>,
     /// The newest tick that this process knows to be committed, and how many failovers and restores
     /// this process had noticed by then.
     newest: watch::Sender<(CopyNumber, i64)>,
@@ -107,6 +112,12 @@ impl FeedHead {
         }
         if let Some((_, reason)) = slow_failure.as_ref().filter(|(at, _)| *at > asked_at) {
             return Err(Error::transient(reason.text.clone()).with_code(reason.code));
+        }
+        // Until the interval has passed, the server would only answer that it is too early. The
+        // refresh begins after this wait, so it also serves the calls that arrive meanwhile.
+        let last_tick_at = *lock(&self.last_tick_at);
+        if let Some(due) = last_tick_at.and_then(|at| at.checked_add(self.interval)) {
+            sleep_exactly_until(due).await;
         }
         let number = self.last_started.fetch_add(1, Ordering::SeqCst) + 1;
         let started_at = Instant::now();
@@ -169,16 +180,10 @@ impl FeedHead {
     }
 
     async fn create_tick(&self, store: &PostgresStore) -> Result<i64> {
-        // Until the interval has passed, the server would only answer that it is too early.
-        let last_tick_at = *self.last_tick_at.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(due) =
-            last_tick_at.and_then(|last_tick_at| last_tick_at.checked_add(self.interval))
-        {
-            sleep_exactly_until(due).await;
-        }
         for _ in 0..MAX_TICK_ATTEMPTS {
             let params: [Param<'_>; 1] = [(&self.interval_ms, Type::INT4)];
             let asked_at = Instant::now();
+            *lock(&self.last_asked_at) = Some(asked_at);
             let rows = store.query_with("create a tick", TICK, &params, Frequency::Often).await?;
             let row = only_row(&rows)?;
             let newest: i64 = row.cell(0)?;
@@ -193,8 +198,7 @@ impl FeedHead {
             self.stall.record(newest, cause, store).await?;
             match outcome {
                 "made" => {
-                    *self.last_tick_at.lock().unwrap_or_else(PoisonError::into_inner) =
-                        Some(asked_at);
+                    *lock(&self.last_tick_at) = Some(asked_at);
                     return Ok(newest);
                 }
                 "quiet" => return Ok(newest),
@@ -229,12 +233,19 @@ impl FeedHead {
             // An adopted table's next tick may wait for writers that no snapshot lists.
             let can_rely_on_probes = probe.is_usable() && self.is_quiet.load(Ordering::SeqCst);
             let longest = if can_rely_on_probes { MAX_POLL_PAUSE } else { *pause };
+            let wait = async {
+                if probe.measure_silence() < FLOWING_FOR {
+                    self.wait_for_next_poll().await;
+                } else {
+                    probe.wait_for_commit(longest, store).await;
+                }
+            };
             tokio::select! {
                 biased;
                 // Another reader's refresh has found a newer tick.
                 _ = newest.wait_for(|(_, newest)| *newest > stamp) => break,
                 () = self.wakeup.notified() => *pause = MIN_POLL_PAUSE,
-                () = probe.wait_for_commit(longest, store) => {}
+                () = wait => {}
             }
             // Readers at the head read no chunk, so nothing else frees those of a backlog.
             store.inner.chunks.drop_expired();
@@ -248,6 +259,16 @@ impl FeedHead {
             }
         }
         *pause = MIN_POLL_PAUSE;
+    }
+
+    /// Waits after a request that found nothing, for twice the tick interval. The time counts from
+    /// the latest request, which may be that of another reader.
+    async fn wait_for_next_poll(&self) {
+        let pause = (2 * self.interval).clamp(MIN_POLL_PAUSE, self.interval.max(PACING_INTERVAL));
+        let find_due = || lock(&self.last_asked_at).map(|asked_at| asked_at + pause);
+        while let Some(due) = find_due().filter(|due| *due > Instant::now()) {
+            tokio::time::sleep_until(due).await;
+        }
     }
 
     /// Makes the reader that polls for new ticks poll at once.
