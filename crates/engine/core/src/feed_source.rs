@@ -104,6 +104,7 @@ impl<F: Feed + ?Sized + 'static> Source for FeedSource<F> {
             clock: Arc::clone(&self.clock),
             poll: self.poll,
             partition: partition.clone(),
+            read_up_to: after.clone(),
             after,
             is_start_pending,
             successors,
@@ -204,7 +205,10 @@ struct FeedReader<F: ?Sized> {
     clock: Arc<dyn Clock>,
     poll: PollInterval,
     partition: PartitionId,
+    /// The position that was last reported to the caller.
     after: Position,
+    /// Where the last page ended. That is beyond `after` while empty pages are not reported.
+    read_up_to: Position,
     /// Whether the start position has not been returned yet.
     is_start_pending: bool,
     /// Where to continue instead, if the partition ended before the start position.
@@ -226,7 +230,7 @@ impl<F: Feed + ?Sized + 'static> FeedReader<F> {
     async fn read_page(&mut self, limit: BatchLimit) -> Result<FeedPage> {
         let feed = Arc::clone(&self.feed);
         let partition = self.partition.clone();
-        let after = self.after.clone();
+        let after = self.read_up_to.clone();
         let clock = Arc::clone(&self.clock);
         let record = self.record.clone();
         let read = async move {
@@ -253,6 +257,7 @@ impl<F: Feed + ?Sized + 'static> FeedReader<F> {
     fn advance(&mut self, entries: usize, position: &Position) -> bool {
         let now = Timestamp::default().plus(self.clock.elapsed());
         let moved = *position != self.after;
+        self.read_up_to = position.clone();
         let due = self.last_moved == Timestamp::default()
             || now.since(self.last_moved) >= QUIET_POSITION_EVERY;
         if entries == 0 && !(moved && due) {

@@ -170,6 +170,10 @@ impl MySqlStore {
             let page = self.tail().as_ref()?.find_page(&id, [after, head], limit);
             page.filter(|page| is_done || !page.entries.is_empty())
         };
+        let is_next = self.tail().as_ref().is_some_and(|tail| tail.is_next(after));
+        if is_next && let Some(page) = read_tail(after, false) {
+            return Ok(page);
+        }
         // If the reader has just read the events that were last moved into the feed, more are
         // probably waiting in the outbox. So they are moved at once, without a query that checks
         // for them.

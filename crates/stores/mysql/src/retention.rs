@@ -98,6 +98,10 @@ impl Retention for MySqlStore {
             Some(lease) => self.commit_fenced(session, lease).await?,
             None => session.commit().await?,
         }
+        if events > 0 {
+            // The tail may have the deleted events.
+            *self.tail() = None;
+        }
         idle_keys::delete(self, &keys).await?;
         Ok(Pruned { events, horizon: (state.horizon != START).then(|| state.horizon.into()), more })
     }

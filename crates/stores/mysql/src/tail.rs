@@ -5,9 +5,12 @@
 //! transaction has committed. A head includes a random tag, so a tail never matches a position that
 //! a failover or restore has lost.
 
+use std::time::Duration;
+
 use postrider_core::store::{RowDecoder, count_fitting};
 use postrider_core::ulid::Ulid;
 use postrider_core::{BatchLimit, Entry, FeedPage, PartitionId, Result};
+use tokio::time::Instant;
 
 use crate::connections::Session;
 use crate::row::{EVENT, values};
@@ -16,6 +19,10 @@ use crate::state::{State, WHOLE};
 /// If one transaction moves more bytes than this into the feed, its events are not cached. For so
 /// many bytes, the readers' queries cost little compared with transferring the events.
 pub(crate) const TAIL_BYTES: usize = 256 << 10;
+
+/// For this long, a tail serves the readers that its transaction has woken. A later reader asks the
+/// database, because the events may have been deleted since.
+const FRESH_FOR: Duration = Duration::from_millis(100);
 
 struct MovedEvent {
     position: Ulid,
@@ -26,6 +33,7 @@ struct MovedEvent {
 pub(crate) struct Tail {
     before: State,
     events: Vec<MovedEvent>,
+    read_at: Instant,
 }
 
 impl Tail {
@@ -43,7 +51,7 @@ impl Tail {
             let entry = decoder.read_bounded_entry(&row, 3, position.into(), row.read_time(2)?)?;
             events.push(MovedEvent { position, partition_number: row.read_count(1)?, entry });
         }
-        Ok(Self { before, events })
+        Ok(Self { before, events, read_at: Instant::now() })
     }
 
     pub(crate) fn head(&self) -> Ulid {
@@ -61,9 +69,18 @@ impl Tail {
         Some(self.events.iter().filter(|one| one.partition_number == number).collect())
     }
 
-    /// Returns whether `after` is the position of the partition's last cached event.
+    /// Returns whether this tail has just added events to the feed, directly after `after`.
+    pub(crate) fn is_next(&self, after: Ulid) -> bool {
+        after == self.before.head && !self.events.is_empty() && self.read_at.elapsed() < FRESH_FOR
+    }
+
+    /// Returns whether a reader at `after` has read all cached events of its partition, which may
+    /// be none.
     pub(crate) fn is_read(&self, id: &PartitionId, after: Ulid) -> bool {
-        self.select(id).is_some_and(|own| own.last().is_some_and(|last| last.position == after))
+        self.select(id).is_some_and(|own| match own.last() {
+            Some(last) => last.position == after,
+            None => self.is_next(after),
+        })
     }
 
     /// Returns the next page for a reader at `after`, or `None` if the cached events cannot provide
