@@ -39,6 +39,10 @@ const CLAIM: &str = "WITH due AS (SELECT number FROM plain_outbox WHERE state = 
     UPDATE plain_outbox AS o SET state = 'claimed', changed_at = now()
     FROM due WHERE o.number = due.number RETURNING o.number, o.id, o.payload";
 
+const COUNT_STATEMENTS: &str = "SET client_min_messages = warning;
+    CREATE EXTENSION IF NOT EXISTS pg_stat_statements;
+    SELECT sum(calls) FROM pg_stat_statements";
+
 /// A row of the poller's table: its number, its id and its payload.
 type PlainRow = (i64, Vec<u8>, Vec<u8>);
 
@@ -106,6 +110,17 @@ impl Database {
             Self::MySql(database) => format!("kind = 'mysql', url = '{}'", database.url()),
             Self::Sqlite(path) => format!("kind = 'sqlite', url = '{}'", path.display()),
         }
+    }
+
+    /// Returns how many statements the server has got from all clients, or NaN for SQLite.
+    pub(super) fn count_statements(&self) -> Result<f64> {
+        let answer = match self {
+            Self::Postgres(database, _) => database.psql(COUNT_STATEMENTS)?,
+            Self::MySql(database) => database.sql("SHOW GLOBAL STATUS LIKE 'Questions'")?,
+            Self::Sqlite(_) => return Ok(f64::NAN),
+        };
+        let count = answer.split_whitespace().last().and_then(|word| word.parse().ok());
+        count.with_context(|| format!("read the number of statements in {answer:?}"))
     }
 
     /// Returns how many writers append 1,000 events a second. SQLite's would only take turns.

@@ -1,5 +1,5 @@
 //! `cargo xtask bench latency`: a relay with the default settings against a loop that polls every
-//! 20 ms. It measures the time from commit to delivery, and what each costs while nothing happens.
+//! 20 ms. It measures the time from commit to delivery, and what each costs the database.
 //!
 //! Invariant: each rate begins after a pause, and its first events count too.
 
@@ -33,14 +33,21 @@ const POLL_EVERY: Duration = Duration::from_millis(20);
 const GOLDEN_RATIO: f64 = 0.618_033_988_75;
 /// The name, the unit and the greatest ratio of each figure that [`Bench::measure`] returns. The
 /// first event has no goal, because an idle relay gives up speed there to spare the database.
-const FIGURES: [(&str, &str, Option<f64>); 6] = [
+/// The costs for each event include those of the writers.
+const FIGURES: [(&str, &str, Option<f64>); 10] = [
     ("idle processor time", "ms a second", Some(0.5)),
     ("first event after an idle minute", "ms", None),
     ("p50 at 2 events/s", "ms", Some(1.0)),
     ("p99 at 2 events/s", "ms", Some(1.0)),
+    ("p50 at 50 events/s", "ms", Some(1.0)),
+    ("processor time at 50 events/s", "ms an event", None),
+    ("statements at 50 events/s", "for an event", None),
     ("p50 at 1,000 events/s", "ms", Some(1.0)),
     ("p99 at 1,000 events/s", "ms", Some(1.0)),
+    ("processor time at 1,000 events/s", "ms an event", None),
 ];
+
+type Figures = [f64; FIGURES.len()];
 
 /// What can be set.
 #[derive(clap::Args)]
@@ -57,7 +64,9 @@ pub(crate) fn run(report: &mut Report, args: &Args, runs: usize) -> Result<()> {
     let unit = Duration::from_millis(report.size().pick(200, 2_000, 4_000));
     let on = |database| Bench { database, binary: args.binary.clone(), unit };
     if report.begin_if_selected("postgres") {
-        let server = BenchServer::launch(postgres::Version::V15, WalLevel::Replica)?;
+        let options = postgres::Options::new(postgres::Version::V15)
+            .setting("shared_preload_libraries = 'pg_stat_statements'");
+        let server = BenchServer::launch_with(options, WalLevel::Replica)?;
         let ticks = args.tick_interval.map(Duration::from_millis);
         let database = Box::new(server.create_database()?);
         compare(report, "postgres", &on(Database::Postgres(database, ticks)), runs)?;
@@ -95,7 +104,10 @@ fn compare(report: &mut Report, name: &str, bench: &Bench, runs: usize) -> Resul
     })?;
     for (at, (figure, unit, most)) in FIGURES.into_iter().enumerate() {
         let pairs = Vec::from_iter(pairs.iter().map(|(relay, poller)| (relay[at], poller[at])));
-        report.add_pairs(&format!("{name}: {figure}"), &pairs, unit, most.map(Goal::AtMost));
+        // SQLite does not count its statements.
+        if pairs.iter().all(|(relay, _)| !relay.is_nan()) {
+            report.add_pairs(&format!("{name}: {figure}"), &pairs, unit, most.map(Goal::AtMost));
+        }
     }
     Ok(())
 }
@@ -153,7 +165,7 @@ struct Bench {
 }
 
 impl Bench {
-    async fn measure_relay(&self) -> Result<[f64; 6]> {
+    async fn measure_relay(&self) -> Result<Figures> {
         if let Some(binary) = &self.binary {
             let relay = BinaryRelay::start(binary, &self.database.format_source(), "")?;
             let figures = self.measure(Side::Binary(&relay)).await?;
@@ -166,7 +178,7 @@ impl Bench {
         Ok(figures)
     }
 
-    async fn measure_poller(&self) -> Result<[f64; 6]> {
+    async fn measure_poller(&self) -> Result<Figures> {
         let polled = Arrivals::default();
         tokio::select! {
             failed = poll_until_failure(self.database.connect().await?, &polled) => failed,
@@ -175,7 +187,7 @@ impl Bench {
     }
 
     /// Returns the [`FIGURES`] of a side that is running.
-    async fn measure(&self, side: Side<'_>) -> Result<[f64; 6]> {
+    async fn measure(&self, side: Side<'_>) -> Result<Figures> {
         let connect = (0..self.database.count_writers()).map(|_| self.database.connect());
         let mut writers = try_join_all(connect).await?;
         // This warms up every connection, and waits until the relay has all its leases.
@@ -186,29 +198,65 @@ impl Bench {
         let idle = self.measure_idle(binary).await;
         let first = write(side, &mut writers[..1], 1, Duration::from_millis(1)).await?;
         let slow = write(side, &mut writers[..1], 2, 5 * self.unit).await?;
+        let usual = self.measure_load(side, binary, &mut writers[..1], 50, 4 * self.unit).await?;
         sleep(self.unit).await;
-        let fast = write(side, &mut writers, 1_000, 2 * self.unit).await?;
-        let [slow_50, fast_50] = [&slow, &fast].map(|waits| waits.percentile(50));
-        Ok([idle, first.percentile(50), slow_50, slow.percentile(99), fast_50, fast.percentile(99)])
+        let fast = self.measure_load(side, binary, &mut writers, 1_000, 2 * self.unit).await?;
+        Ok([
+            idle,
+            first.percentile(50),
+            slow.percentile(50),
+            slow.percentile(99),
+            usual.latencies.percentile(50),
+            usual.processor_ms,
+            usual.statements,
+            fast.latencies.percentile(50),
+            fast.latencies.percentile(99),
+            fast.processor_ms,
+        ])
     }
 
-    /// Returns the database's processor time, in milliseconds a second. SQLite has no server, so
-    /// there all of this process and of the binary counts.
-    async fn measure_idle(&self, binary: Option<&BinaryRelay>) -> f64 {
-        let is_embedded = matches!(self.database, Database::Sqlite(_));
-        let read = || {
-            let of_binary = binary.map(BinaryRelay::read_cpu).unwrap_or_default();
-            if is_embedded {
-                read_cpu_time() + of_binary
-            } else {
-                read_descendants_cpu("self").saturating_sub(of_binary)
-            }
-        };
-        let window = 2 * self.unit;
-        let before = read();
-        sleep(window).await;
-        read().saturating_sub(before).as_secs_f64() * 1e3 / window.as_secs_f64()
+    async fn measure_load(
+        &self,
+        side: Side<'_>,
+        binary: Option<&BinaryRelay>,
+        writers: &mut [Connection],
+        rate: u32,
+        length: Duration,
+    ) -> Result<Load> {
+        let events = f64::from(rate) * length.as_secs_f64();
+        let statements_before = self.database.count_statements()?;
+        let before = self.read_cpu(binary);
+        let latencies = write(side, writers, rate, length).await?;
+        let processor_ms = self.read_cpu(binary).saturating_sub(before).as_secs_f64() * 1e3;
+        let statements = self.database.count_statements()? - statements_before;
+        Ok(Load { latencies, processor_ms: processor_ms / events, statements: statements / events })
     }
+
+    /// Returns the database's processor time, in milliseconds a second.
+    async fn measure_idle(&self, binary: Option<&BinaryRelay>) -> f64 {
+        let window = 2 * self.unit;
+        let before = self.read_cpu(binary);
+        sleep(window).await;
+        self.read_cpu(binary).saturating_sub(before).as_secs_f64() * 1e3 / window.as_secs_f64()
+    }
+
+    /// Returns the database's processor time so far. SQLite has no server, so there all of this
+    /// process and of the binary counts.
+    fn read_cpu(&self, binary: Option<&BinaryRelay>) -> Duration {
+        let of_binary = binary.map(BinaryRelay::read_cpu).unwrap_or_default();
+        if matches!(self.database, Database::Sqlite(_)) {
+            read_cpu_time() + of_binary
+        } else {
+            read_descendants_cpu("self").saturating_sub(of_binary)
+        }
+    }
+}
+
+/// What was measured at one rate. The costs are the database's, for each event.
+struct Load {
+    latencies: Latencies,
+    processor_ms: f64,
+    statements: f64,
 }
 
 /// Runs the poller. It returns only an error.

@@ -42,7 +42,11 @@ pub(crate) struct BenchServer {
 
 impl BenchServer {
     pub(crate) fn launch(version: Version, level: WalLevel) -> Result<Self> {
-        let options = Options::new(version).durable().setting(match level {
+        Self::launch_with(Options::new(version), level)
+    }
+
+    pub(crate) fn launch_with(options: Options, level: WalLevel) -> Result<Self> {
+        let options = options.durable().setting(match level {
             WalLevel::Replica => "wal_level = replica",
             WalLevel::Logical => "wal_level = logical",
         });
