@@ -54,9 +54,9 @@ pub struct Connections {
 pub enum Frequency {
     /// The statement is rare, so the server parses and plans it each time.
     Seldom,
-    /// The statement runs many times a second, so the session keeps it prepared.
+    /// The statement runs for as long as a relay does, so the session keeps it prepared.
     Often,
-    /// Like `Seldom`, but the call gets a connection before other waiting calls. It is for leases.
+    /// Like `Often`, but the call gets a connection before other waiting calls. It is for leases.
     Urgent,
 }
 
@@ -246,6 +246,18 @@ impl Connections {
         self.query_with(action, None, sql, params, Frequency::Seldom)
     }
 
+    /// Runs one statement as [`Self::query`] does, and keeps it prepared. Its plan may then be old,
+    /// so it must not depend on the size of a table. Not public API.
+    #[doc(hidden)]
+    pub fn query_often<'a>(
+        &'a self,
+        action: &'static str,
+        sql: &'a str,
+        params: &'a [Param<'_>],
+    ) -> BoxFuture<'a, Result<Vec<Row>>> {
+        self.query_with(action, None, sql, params, Frequency::Often)
+    }
+
     /// Runs one statement on a separate connection that overrides no setting, such as
     /// `statement_timeout`. So the statement sees the values that the server is configured with.
     pub fn query_plainly<'a>(
@@ -365,8 +377,10 @@ impl Connections {
             let pin = switch_path(client, connection.path.take(), path);
             let statement = async {
                 match frequency {
-                    Frequency::Often => connection.query_prepared(sql, params).await,
-                    Frequency::Seldom | Frequency::Urgent => query_rows(client, sql, params).await,
+                    Frequency::Often | Frequency::Urgent => {
+                        connection.query_prepared(sql, params).await
+                    }
+                    Frequency::Seldom => query_rows(client, sql, params).await,
                 }
             };
             let (pinned, rows) = join(pin, statement).await;

@@ -123,7 +123,8 @@ impl PostgresWal {
         let store = &self.wal.store;
         let sql = store.names().fill(&format!("SELECT {UNLOGGED}{SETTINGS}"));
         let params = [(&self.slot() as _, Type::TEXT)];
-        let rows = store.connections().query("check the server's settings", &sql, &params).await?;
+        let rows =
+            store.connections().query_often("check the server's settings", &sql, &params).await?;
         let row = only_row(&rows)?;
         let found = ServerSettings::from_row(row)?;
         let halts = self.wal.options.recover == Recover::Halt;

@@ -368,7 +368,7 @@ async fn count(store: &Database, delivered: &DeliveryState, system: u64) -> Resu
 /// Reads the progress of each consumer of the log, with its pending events.
 pub(crate) async fn read_progress(store: &Database) -> Result<Vec<ConsumerProgress>> {
     let mut progress = Vec::new();
-    for row in store.query("read the consumers' progress", READ_PROGRESS, &[]).await? {
+    for row in store.query_often("read the consumers' progress", READ_PROGRESS, &[]).await? {
         let system = row.cell::<i64>(DELIVERED_COLUMNS + 8)?.cast_unsigned();
         let pending = count(store, &read_delivered(&row)?, system).await?;
         progress.push(ConsumerProgress {

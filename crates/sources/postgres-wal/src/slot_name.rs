@@ -86,7 +86,7 @@ impl SlotName {
         let Some(stem) = self.format_stem() else { return Ok(self.as_str()) };
         let params: [Param<'_>; 2] = [(&self.first.name, Type::TEXT), (&stem, Type::TEXT)];
         let sql = format!("WITH own AS (SELECT {SLOT_SUFFIX}{CHOOSE}");
-        let rows = store.query("choose the slot's name", &sql, &params).await?;
+        let rows = store.query_often("choose the slot's name", &sql, &params).await?;
         let name: String = only_row(&rows)?.cell(0)?;
         let last = self.last();
         if last.name == name {

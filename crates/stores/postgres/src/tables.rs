@@ -9,7 +9,9 @@
 
 use postrider_core::{Error, HeldLease, Notice, Result};
 use postrider_postgres_connect::Address;
-use postrider_postgres_session::{Connections, Param, ReadCell, only_row, quote_literal};
+use postrider_postgres_session::{
+    Connections, Frequency, Param, ReadCell, only_row, quote_literal,
+};
 use tokio_postgres::Row;
 
 pub use crate::adopted::is_from_version_12;
@@ -51,6 +53,17 @@ impl Database {
         params: &[Param<'_>],
     ) -> Result<Vec<Row>> {
         self.0.query(action, sql, params).await
+    }
+
+    /// Like [`Self::query`], and keeps the statement prepared. Not public API.
+    #[doc(hidden)]
+    pub async fn query_often(
+        &self,
+        action: &'static str,
+        sql: &str,
+        params: &[Param<'_>],
+    ) -> Result<Vec<Row>> {
+        self.0.query_with(action, sql, params, Frequency::Often).await
     }
 
     /// Runs a statement that reads the outbox's rows, which may be those of an adopted table.

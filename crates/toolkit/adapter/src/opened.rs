@@ -12,8 +12,8 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 pub use postrider_core::store::Advice;
 use postrider_core::{
-    Clock, Feed, FeedSource, PollInterval, Position, RelayStore, Result, SchemaOnOpen, Source,
-    Timestamp,
+    Clock, Feed, FeedSource, Notice, PollInterval, Position, RelayStore, Result, SchemaOnOpen,
+    Source, Timestamp,
 };
 use postrider_settings::Section;
 
@@ -34,6 +34,18 @@ pub struct Opening<'a> {
 
 /// Reads a source's warnings about its health and its settings.
 pub type AdviceFn = Box<dyn Fn() -> BoxFuture<'static, Result<Advice>> + Send + Sync>;
+
+tokio::task_local! {
+    /// Set while [`OpenSource::read_problems`] runs, because an [`AdviceFn`] takes no argument.
+    static ONLY_PROBLEMS: ();
+}
+
+/// Returns whether the caller of an [`AdviceFn`] reads the weaknesses. If not, a source may skip
+/// the queries that find them. Not public API.
+#[doc(hidden)]
+pub fn are_weaknesses_wanted() -> bool {
+    ONLY_PROBLEMS.try_with(|()| ()).is_err()
+}
 
 /// Counts the rows of the outbox's table directly, without the source's reader.
 #[async_trait]
@@ -137,6 +149,13 @@ impl OpenSource {
     /// When the database fails.
     pub async fn read_advice(&self) -> Result<Advice> {
         (self.advise)().await
+    }
+
+    /// Reads only the problems that need an operator now, which costs the database less. Not public
+    /// API.
+    #[doc(hidden)]
+    pub async fn read_problems(&self) -> Result<Vec<Notice>> {
+        Ok(ONLY_PROBLEMS.scope((), self.read_advice()).await?.attention)
     }
 
     /// Returns the source's warnings about its health and its settings. A failure to read them

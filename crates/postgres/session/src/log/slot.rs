@@ -81,7 +81,8 @@ fn parse_state(name: &str, row: &Row) -> Result<SlotState> {
 
 /// Reads the state of the slot.
 pub async fn read_slot_state(connections: &Connections, slot: &str) -> Result<SlotState> {
-    let rows = connections.query("check the slot", SLOT_STATE, &[(&slot, Type::TEXT)]).await?;
+    let rows =
+        connections.query_often("check the slot", SLOT_STATE, &[(&slot, Type::TEXT)]).await?;
     rows.first().map_or(Ok(SlotState::Missing), |row| parse_state(slot, row))
 }
 

@@ -58,7 +58,8 @@ impl StallWatch {
         let seconds = STALLED_AFTER.as_secs_f64();
         let params: [Param<'_>; 3] =
             [(&slot, Type::TEXT), (&place, Type::TEXT), (&seconds, Type::FLOAT8)];
-        let rows = connections.query("check the slot's progress", OBSTACLE, &params).await.ok()?;
+        let rows =
+            connections.query_often("check the slot's progress", OBSTACLE, &params).await.ok()?;
         let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let before = seen.remove(slot);
         let row = rows.first()?;

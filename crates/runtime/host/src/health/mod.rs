@@ -127,7 +127,7 @@ pub(crate) async fn watch_source(running: RunningRelay, idle_poll: Duration) {
         let usual = if before.is_empty() { STALL_AFTER } else { STALL_AFTER / 3 };
         sleep(usual.max(took.max(idle_poll) * PAUSE_FOR_EACH)).await;
         let began = Instant::now();
-        let found = running.opened.read_advice().await.unwrap_or_default().attention;
+        let found = running.opened.read_problems().await.unwrap_or_default();
         took = began.elapsed().min(STALL_AFTER / 4);
         // What shows only once is a passing state, such as a slot that is being created.
         let lasting = found.iter().filter(|one| before.iter().any(|old| old.code == one.code));

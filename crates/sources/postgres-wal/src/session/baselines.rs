@@ -49,7 +49,7 @@ pub(super) fn sample_on_pool(wal: &Wal) -> BoxFuture<'_, Result<BaselineSample>>
     Box::pin(async move {
         let sql = wal.baseline_sql();
         let params = [(&wal.options.publication.as_str() as _, Type::TEXT)];
-        let rows = wal.store.connections().query("take a snapshot", &sql, &params).await?;
+        let rows = wal.store.connections().query_often("take a snapshot", &sql, &params).await?;
         BaselineSample::from_rows(&rows)
     })
 }

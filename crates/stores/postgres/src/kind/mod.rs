@@ -22,7 +22,7 @@ use postrider_adapter::{
     AbortReason, Advice, Checklist, CodeGroups, DEMO_PREFIX, Declare, Examination, Finding,
     Location, MemberRows, Migration, OpenSource, Opening, ProbeRequest, Remover, RowCounter,
     ScratchSettings, ServerAdministration, SourceAdapter, TlsEndpoint, WorkFinder, Writer,
-    describe_if_public, wrap_raise, wrap_writer,
+    are_weaknesses_wanted, describe_if_public, wrap_raise, wrap_writer,
 };
 use postrider_core::{Error, GroupName, Notice, PollInterval, Position, Result};
 use postrider_postgres_session::{
@@ -308,9 +308,11 @@ pub async fn collect_advice(
             "[source] payload = {given:?} has no effect: the existing outbox keeps the type {has:?}"
         )));
     }
-    weaker.extend(store.list_weaknesses().await?);
-    weaker.extend(store.list_shared_roles().await?);
-    weaker.extend(store.list_silent_standbys().await?);
+    if are_weaknesses_wanted() {
+        weaker.extend(store.list_weaknesses().await?);
+        weaker.extend(store.list_shared_roles().await?);
+        weaker.extend(store.list_silent_standbys().await?);
+    }
     weaker.extend(store.inner.connections.describe_withheld().map(|withheld| {
         codes::POSTGRES_WITHHELD.notice(format!(
             "{withheld}, so a relay cannot tell a restart from a restore, and returns to its \
