@@ -1,5 +1,5 @@
 -- More forms of `append`, for the argument types that drivers and ORMs send. Each converts its
--- arguments and calls a function of outbox/append.sql or later/append.sql. Only the two shortcuts
+-- arguments and calls a function of outbox/append.sql or later/append.sql. Only the shortcuts
 -- of NAME_append_many insert rows themselves, so they must keep the invariant of append.sql.
 --
 -- Invariant: these overloads never take over a call that matches a function of append.sql.
@@ -152,11 +152,49 @@ DECLARE
     batch  pg_catalog.record;
     rule   pg_catalog.text;
 BEGIN
-    -- Two shortcuts serve the usual calls: one event, and ten or more that are alike. They leave
-    -- anything unusual or invalid to the general code below, which also words the errors. The
-    -- calls of split_part guess the number of events without parsing.
+    -- Three shortcuts serve the usual calls: one event that a package has checked, any other single
+    -- event, and ten or more that are alike. They leave anything unusual or invalid to the general
+    -- code below, which also words the errors.
     <<shortcuts>>
     BEGIN
+        -- Tab, carriage return, tab is a package's mark for one event that is valid and has a fixed
+        -- layout: clients/kit/README.md has the rule. Such a text needs no parser. To older schemas
+        -- the mark is white space. A false mark evades no check, because the domains still apply.
+        -- An outbox of JSON ignores the mark, because no package checks that a payload is JSON.
+        IF {payload_type_text} = 'bytea' AND starts_with(events, E'\t\r\t')
+            AND on_duplicate IN ('fail', 'ignore')
+        THEN
+            DECLARE
+                key pg_catalog.text := split_part(events, '"', 4);
+                id  pg_catalog.uuid;
+            BEGIN
+                -- This is try_lock_key for a transaction's first key. It only counts that key in
+                -- the setting, which is cheaper than recording its hash.
+                IF (CASE WHEN current_setting('postrider.keys_0', true) <> '' THEN false
+                    WHEN set_config('postrider.keys_0', '........', true) IS NULL THEN false
+                    WHEN pg_try_advisory_xact_lock({lock_class}, hashtext(key COLLATE "C"))
+                        THEN {schema}.is_spill_flag_down({lock_class})
+                            AND pg_sequence_last_value({outbox_seq_text}::regclass) IS NOT NULL
+                    END) IS NOT TRUE
+                THEN
+                    IF NOT {schema}.try_lock_key({lock_class}, key) THEN
+                        PERFORM {schema}.lock_key({lock_class}, key, true);
+                    END IF;
+                    IF pg_sequence_last_value({outbox_seq_text}::regclass) IS NULL THEN
+                        PERFORM {schema}.resume_sequences({outbox_text});
+                    END IF;
+                END IF;
+                id := {schema}.uuid7();
+                INSERT INTO {schema}.{outbox} (id, key, topic, type, content_type, headers, payload)
+                VALUES (id, key, split_part(events, '"', 8), split_part(events, '"', 12),
+                    split_part(events, '"', 16),
+                    nullif(split_part(split_part(events, '"headers":', 2), ',"base64"', 1), '')
+                        ::json,
+                    decode(split_part(split_part(events, '"base64":"', 2), '"}]', 1), 'base64'));
+                RETURN id::text;
+            END;
+        END IF;
+        -- The calls of split_part guess the number of events without parsing.
         IF split_part(events, '"base64"', 3) = '' AND on_duplicate IN ('fail', 'ignore') THEN
             BEGIN
                 -- Only a string is >= "". jsonb would change the spelling of other values.

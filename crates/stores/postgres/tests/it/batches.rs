@@ -34,11 +34,14 @@ async fn the_usual_calls_take_a_shortcut_that_locks_their_keys(version: Version)
     holder.batch_execute(break_general_code).await.expect("rename");
     other.batch_execute("SET lock_timeout = '10ms'").await.expect("set");
     let rest = r#""topic":"t","type":"T","content_type":"c","headers":{"a":"b"},"base64":"""#;
-    for count in [1, 10, 200] {
+    let plain = "SELECT postrider.append('0', 't', 'T', '')";
+    let usual = "\t\r\t";
+    let marked = format!(r#"SELECT postrider.outbox_append_many('{usual}[{{"key":"0",{rest}}}]')"#);
+    for (mark, count) in [("", 1), (usual, 1), ("", 10), ("", 200)] {
         let events = Vec::from_iter((0..count).map(|n| format!(r#"{{"key":"{n}",{rest}}}"#)));
-        let call = format!("SELECT postrider.outbox_append_many('[{}]')", events.join(","));
+        let call = format!("SELECT postrider.outbox_append_many('{mark}[{}]')", events.join(","));
         holder.batch_execute(&format!("BEGIN; {call}")).await.expect("append");
-        for rival in [call.as_str(), "SELECT postrider.append('0', 't', 'T', '')"] {
+        for rival in [call.as_str(), marked.as_str(), plain] {
             let error = other.batch_execute(rival).await.expect_err("the key is locked");
             assert_eq!(error.code().expect("the server's error").code(), "55P03");
         }

@@ -46,7 +46,16 @@ SELECT '[' || events || ']' AS events, 'fail' AS on_duplicate FROM texts
 UNION
 SELECT format(frame, event || repeat(',' || event, more)), on_duplicate
 FROM usual, unnest('{0,9}'::int[]) AS more, unnest(ARRAY['[%s]', '%s', 'x%s]', '[%sx']) AS frame,
-    unnest('{ignore,other,NULL}'::text[]) AS on_duplicate;
+    unnest('{ignore,other,NULL}'::text[]) AS on_duplicate
+UNION
+-- The packages mark only valid events in this layout.
+SELECT format(E'\t\r\t[{"key":"%s","topic":"%1$s","type":"T","content_type":"c"%s,"base64":"%s"}]',
+    name, headers, base64), on_duplicate
+FROM unnest(ARRAY['k', 'headers', 'base64', ':', ',', ' {[%]} ', repeat('x', 255)]) AS name,
+    unnest(ARRAY['', ',"headers":{"traceparent":"a"}',
+        ',"headers":{"tracestate":"base64","traceparent":"},"}']) AS headers,
+    unnest(ARRAY['', 'e30=', '+/8=']) AS base64,
+    unnest('{fail,ignore,other,NULL}'::text[]) AS on_duplicate;
 
 CREATE TEMP TABLE outcomes AS
 SELECT *, pg_temp.try(outbox, events, on_duplicate) AS outcome
