@@ -1,6 +1,7 @@
 package postrider
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"crypto/rand"
@@ -19,7 +20,10 @@ import (
 	"unicode/utf8"
 )
 
-const timeLayout = "2006-01-02T15:04:05.000Z"
+const (
+	timeLayout      = "2006-01-02T15:04:05.000Z"
+	maxPayloadBytes = 1 << 24
+)
 
 // Event is an event to append. Events of one key are delivered in order.
 type Event struct {
@@ -101,7 +105,11 @@ func (tx *Tx) AppendAll(ctx context.Context, events []Event) ([]string, error) {
 	if tx.database == mysql {
 		text = toASCII(text)
 	}
-	args := []any{string(text), "fail"}
+	mark := ""
+	if tx.database == postgres && len(rows) == 1 && isUsual(rows[0], text) {
+		mark = "\t\r\t"
+	}
+	args := []any{mark + string(text), "fail"}
 	if tx.ignoreDuplicates {
 		args[1] = "ignore"
 	}
@@ -129,6 +137,24 @@ func (tx *Tx) Cancel(ctx context.Context, id string) (bool, error) {
 		return false, err
 	}
 	return strconv.ParseBool(result)
+}
+
+// isUsual reports whether PostgreSQL cannot refuse the event, and so need not parse its JSON.
+func isUsual(r row, text []byte) bool {
+	for name, value := range r.Headers {
+		if name != "traceparent" && name != "tracestate" || !isPlain(value) {
+			return false
+		}
+	}
+	return r.ID == "" && r.NotBefore == "" &&
+		isPlain(r.Key) && isPlain(r.Topic) && isPlain(r.Type) && isPlain(r.ContentType) &&
+		len(text) <= maxPayloadBytes && bytes.IndexByte(text, '\\') < 0
+}
+
+// isPlain reports whether a text has 1 to 255 printable ASCII characters.
+func isPlain(text string) bool {
+	return text != "" && len(text) <= 255 &&
+		!strings.ContainsFunc(text, func(r rune) bool { return r < ' ' || r > '~' })
 }
 
 // toASCII escapes JSON, so that it survives a connection in latin1 or utf8mb3.

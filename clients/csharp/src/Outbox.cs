@@ -115,6 +115,7 @@ public sealed record Outbox : IOutbox
         var all = (blob is null ? events : events.Select(one => one with { Id = one.Id ?? Guid.NewGuid() })).ToArray();
         if (all.Length == 0) return [];
         var json = Encode(all, blob);
+        if (session.IsPostgres && all.Length == 1) json = UsualEvent.MarkIfUsual(json);
         var onDuplicate = IgnoreDuplicates ? "ignore" : "fail";
         object[] values = blob is null ? [json, onDuplicate] : [json, blob.WrittenMemory.ToArray(), onDuplicate];
         var ids = await session.RunAsync(session.Sql.Append, values, token).ConfigureAwait(false);

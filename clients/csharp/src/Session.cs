@@ -43,12 +43,14 @@ internal sealed class Session
 
     public bool IsSqlite => _dialect == SqlDialect.Sqlite;
 
+    public bool IsPostgres => _dialect == SqlDialect.Postgres;
+
     /// <summary>Returns the statement's one value. For a write on SQLite, that is the count of changed rows.</summary>
     public async Task<string> RunAsync(string sql, object[] values, CancellationToken token)
     {
         // The scope may have ended while the events were encoded.
         _scope?.Enlist(_codeIfClosed);
-        var isProbed = _scope is not null && _dialect == SqlDialect.Postgres;
+        var isProbed = _scope is not null && IsPostgres;
         using var command = _connection.CreateCommand();
         command.Transaction = _transaction;
         command.CommandText = isProbed ? NeedsTransaction + sql : sql;

@@ -138,8 +138,10 @@ function planAppend(
         };
       },
     );
-    const json = JSON.stringify(rows);
-    const values = [driver.dialect === "mysql" ? toAscii(json) : json, onDuplicate];
+    let json = JSON.stringify(rows);
+    if (driver.dialect === "mysql") json = toAscii(json);
+    if (driver.dialect === "postgres" && rows.length === 1) json = markIfUsual(json);
+    const values = [json, onDuplicate];
     return { sql: "append", values, guard, read: (results) => results.join().split(",") };
   }
   // SQLite can neither decode base 64 nor return ids, so both go into one blob.
@@ -153,6 +155,20 @@ function planAppend(
   });
   const values = [JSON.stringify(rows), Buffer.concat(parts), onDuplicate];
   return { sql: "append", values, guard, read: () => rows.map(({ id }) => id) };
+}
+
+/** A text of 1 to 255 printable ASCII characters without an escape. */
+const PLAIN = /"[ !#-[\]-~]{1,255}"/.source;
+const TRACE = `"trace(?:parent|state)":${PLAIN}`;
+const USUAL = new RegExp(
+  `^\\[\\{"key":${PLAIN},"topic":${PLAIN},"type":${PLAIN},"content_type":${PLAIN},` +
+    `(?:"headers":\\{${TRACE}(?:,${TRACE})?\\},)?"base64":"`,
+);
+const MAX_PAYLOAD_BYTES = 1 << 24;
+
+/** Marks the JSON of one event that PostgreSQL cannot refuse, and so need not parse. */
+function markIfUsual(json: string): string {
+  return json.length <= MAX_PAYLOAD_BYTES && USUAL.test(json) ? `\t\r\t${json}` : json;
 }
 
 /** ASCII survives a connection in latin1 or utf8mb3. */

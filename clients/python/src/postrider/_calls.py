@@ -28,6 +28,14 @@ MYSQL = ("mysql", "mariadb")
 # A mark is a row of the inbox with a name of its own, and this id.
 MARK_ID = "00000000-0000-0000-0000-000000000000"
 _NOW_MS = "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
+# A text of 1 to 255 printable ASCII characters without an escape.
+_PLAIN = r'"[ !#-\[\]-~]{1,255}"'
+_TRACE = f'"trace(?:parent|state)":{_PLAIN}'
+_USUAL = re.compile(
+    rf'\[\{{"key":{_PLAIN},"topic":{_PLAIN},"type":{_PLAIN},"content_type":{_PLAIN},'
+    rf'(?:"headers":\{{{_TRACE}(?:,{_TRACE})?\}},)?"base64":"'
+)
+_MAX_PAYLOAD_BYTES = 1 << 24
 
 
 @lru_cache(maxsize=1024)
@@ -62,6 +70,11 @@ def _for_each(**sql: str) -> dict[str, str]:
     return sql | {"microsoft": sql["mssql"], "mariadb": sql["mysql"]}
 
 
+def _mark_if_usual(text: str) -> str:
+    """Marks the JSON of one event that PostgreSQL cannot refuse, and so need not parse."""
+    return "\t\r\t" + text if len(text) <= _MAX_PAYLOAD_BYTES and _USUAL.match(text) else text
+
+
 class Append(Call[list[UUID]]):
     guard = "append.transaction"
     sql = _for_each(
@@ -92,6 +105,8 @@ class Append(Call[list[UUID]]):
             return to_json(rows), bytes(data), self.on_duplicate
         if database in MYSQL:  # ASCII survives a connection in latin1 or utf8mb3.
             return json.dumps(rows), self.on_duplicate
+        if database == "postgresql" and len(rows) == 1:
+            return _mark_if_usual(to_json(rows)), self.on_duplicate
         return to_json(rows), self.on_duplicate
 
     def read(self, result: str) -> list[UUID]:

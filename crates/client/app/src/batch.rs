@@ -5,6 +5,7 @@ use std::fmt::Write;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use postrider_core::limits::MAX_PAYLOAD_BYTES;
 use postrider_core::{Event, TRACEPARENT, TRACESTATE};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -25,6 +26,24 @@ struct Row<'a> {
     not_before: Option<String>,
     #[serde(flatten)]
     payload: Payload,
+}
+
+impl Row<'_> {
+    /// Returns whether PostgreSQL cannot refuse this event, and so need not parse its `json`.
+    fn is_usual(&self, json: &str) -> bool {
+        let names = [self.key, self.topic, self.r#type, self.content_type];
+        self.id.is_none()
+            && self.not_before.is_none()
+            && self.headers.keys().all(|name| [TRACEPARENT, TRACESTATE].contains(name))
+            && names.into_iter().chain(self.headers.values().copied()).all(is_plain)
+            && json.len() <= MAX_PAYLOAD_BYTES
+            && !json.contains('\\')
+    }
+}
+
+/// Returns whether a text has 1 to 255 printable ASCII characters.
+fn is_plain(text: &str) -> bool {
+    (1..=255).contains(&text.len()) && text.bytes().all(|byte| matches!(byte, b' '..=b'~'))
 }
 
 #[derive(Serialize)]
@@ -65,7 +84,12 @@ impl Batch {
             payload: batch.add_payload(dialect, event),
         }));
         let json = serde_json::to_string(&rows).expect("texts and numbers have a JSON form");
-        Self { json: if dialect == Dialect::MySql { to_ascii(json) } else { json }, ..batch }
+        let json = match (dialect, rows.as_slice()) {
+            (Dialect::MySql, _) => to_ascii(json),
+            (Dialect::Postgres, [row]) if row.is_usual(&json) => format!("\t\r\t{json}"),
+            _ => json,
+        };
+        Self { json, ..batch }
     }
 
     fn add_payload(&mut self, dialect: Dialect, event: &Event) -> Payload {

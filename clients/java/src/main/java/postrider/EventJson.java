@@ -10,12 +10,20 @@ import java.util.HexFormat;
 import java.util.List;
 import java.util.Map;
 import java.util.UUID;
+import java.util.regex.Pattern;
 
 /** The JSON in which events go to the database and back. Payloads are never parsed. */
 final class EventJson {
   private static final Instant LAST_TIME = Instant.parse("9999-12-31T23:59:59.999Z");
   private static final DateTimeFormatter MILLISECONDS =
       new DateTimeFormatterBuilder().appendInstant(3).toFormatter();
+  // A text of 1 to 255 printable ASCII characters without an escape.
+  private static final String PLAIN = "\"[ !#-\\[\\]-~]{1,255}\"";
+  private static final String TRACE = "\"trace(?:parent|state)\":" + PLAIN;
+  private static final Pattern USUAL = Pattern.compile("\\[\\{\"key\":" + PLAIN
+      + ",\"topic\":" + PLAIN + ",\"type\":" + PLAIN + ",\"content_type\":" + PLAIN
+      + ",(?:\"headers\":\\{" + TRACE + "(?:," + TRACE + ")?\\},)?\"base64\":\"");
+  private static final int MAX_PAYLOAD_BYTES = 1 << 24;
 
   private EventJson() {}
 
@@ -52,6 +60,12 @@ final class EventJson {
       }
     }
     return json.append(']').toString();
+  }
+
+  /** Marks the JSON of one event that PostgreSQL cannot refuse, and so need not parse. */
+  static String markIfUsual(String json) {
+    boolean isUsual = json.length() <= MAX_PAYLOAD_BYTES && USUAL.matcher(json).lookingAt();
+    return isUsual ? "\t\r\t" + json : json;
   }
 
   // Rounds up, so that no event is early.

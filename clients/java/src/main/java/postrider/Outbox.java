@@ -56,7 +56,11 @@ public final class Outbox {
     }
     Statements sql = findStatements(tx);
     if (sql != Statements.SQLITE) {
-      String ids = run(tx, sql.append(), EventJson.encode(events, null), onDuplicate);
+      String json = EventJson.encode(events, null);
+      if (sql == postgres && events.size() == 1) {
+        json = EventJson.markIfUsual(json);
+      }
+      String ids = run(tx, sql.append(), json, onDuplicate);
       return Arrays.stream(ids.split(",")).map(UUID::fromString).toList();
     }
     // SQLite cannot return ids from a view.
