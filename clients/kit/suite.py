@@ -17,6 +17,7 @@ from .pages import check_page, check_readme
 from .processes import run
 from .released_pages import check_released_pages
 from .report import Report, expect
+from .short_way import check_short_way
 from .stores import VARIABLES, Servers
 from .transactions import (
     Session,
@@ -170,6 +171,10 @@ class Suite:
                 check_feed_reader(Session(program, driver.name, self.servers.create(kind)))
         if kind != "sqlserver":
             check_handlers(report, prefix, program, driver, lambda: self.servers.create(kind), size)
+        if kind == "postgres":
+            check_short_way(
+                report, prefix, lambda: Session(program, driver.name, self.servers.create(kind))
+            )
         if kind == "postgres" and report.wants(name := f"{prefix}/1,000 events are one statement"):
             with report.case(name):
                 store = stores.get("") or self.servers.create(kind).init()
