@@ -47,7 +47,7 @@ const WAYS: [(WriteMethod, &str, [f64; 2]); 4] = [
 const PACKAGE_CASES: [(Case, &str, f64); 3] = [
     (Case::Untraced, "one event", 1.8),
     (Case::Traced, "one traced event", 2.1),
-    (Case::Unplanned, "one event after DISCARD PLANS", 5.2),
+    (Case::Unplanned, "one event after DISCARD PLANS", 3.6),
 ];
 
 pub(crate) async fn measure(report: &mut Report, version: Version) -> Result<()> {

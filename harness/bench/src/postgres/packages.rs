@@ -10,6 +10,8 @@ use super::client::BUSINESS_ROW;
 use crate::fixtures::PAYLOAD_BYTES;
 
 pub(super) const APPEND: &str = "SELECT postrider.outbox_append_many($1, $2)";
+/// What a package puts before the JSON of one usual event.
+const USUAL_MARK: &str = "\t\r\t";
 const INSERT: &str = "INSERT INTO plain_outbox (key, topic, type, content_type, headers, payload)
     VALUES ($1, $2, $3, $4, $5::text::json, $6)";
 const TRACE: &str = r#"{"traceparent":"00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"}"#;
@@ -42,7 +44,8 @@ pub(super) fn format_events(keys: &[String], headers: Option<&str>) -> String {
 }
 
 pub(super) async fn append(client: &mut Object, case: Case, number: u32) -> Result<()> {
-    let events = format_events(&[format!("customer-{number:06}")], case.headers());
+    let json = format_events(&[format!("customer-{number:06}")], case.headers());
+    let events = format!("{USUAL_MARK}{json}");
     commit(client, case, APPEND, &[(&events, Type::TEXT), (&"fail", Type::TEXT)]).await
 }
 
