@@ -1,4 +1,4 @@
-//! The public API of each library: as text in `docs/api/`, and against what releases promised.
+//! The public API of each library: as text in `releases/current/`, and against the releases.
 
 mod code;
 mod internal;
@@ -14,9 +14,8 @@ use anyhow::{Context, Result, ensure};
 
 use self::code::Code;
 pub(crate) use self::rustdoc::document;
-use crate::workspace::{Workspace, is_frozen, is_product, read_output};
+use crate::workspace::{API_FOLDER, Workspace, is_frozen, is_product, read_output};
 
-const FOLDER: &str = "docs/api";
 const REMEDY: &str = "a release promised these lines. Restore them, or keep the former name as a \
     deprecated alias in the crate's compat.rs (CONTRIBUTING.md)\n";
 
@@ -30,11 +29,11 @@ pub(crate) fn run() -> Result<ExitCode> {
     for path in read_lists(&workspace)?.keys().filter(|path| !lists.contains_key(*path)) {
         fs::remove_file(workspace.root.join(path)).with_context(|| format!("remove {path}"))?;
     }
-    fs::create_dir_all(workspace.root.join(FOLDER)).context("make the folder for the lists")?;
+    fs::create_dir_all(workspace.root.join(API_FOLDER)).context("make the folder for the lists")?;
     for (path, text) in &lists {
         fs::write(workspace.root.join(path), text).with_context(|| format!("write {path}"))?;
     }
-    println!("api: wrote {} lists to {FOLDER}", lists.len());
+    println!("api: wrote {} lists to {API_FOLDER}", lists.len());
     let new = check_internal(&workspace)?;
     ensure!(new.is_empty(), "\n{new}");
     Ok(ExitCode::SUCCESS)
@@ -87,8 +86,11 @@ pub(crate) fn check_frozen(workspace: &Workspace) -> Result<String> {
 /// Returns the text of `rust.txt` for a release that is checked out, from its lists.
 pub(crate) fn list_for_freeze(checkout: &Workspace) -> Result<String> {
     let lists = read_lists(checkout)?;
-    ensure!(!lists.is_empty(), "this revision has no {FOLDER}; run `cargo xtask api` and commit");
-    let name = |path: &str| path[FOLDER.len() + 1..].trim_end_matches(".txt").replace('-', "_");
+    ensure!(
+        !lists.is_empty(),
+        "this revision has no {API_FOLDER}; run `cargo xtask api` and commit"
+    );
+    let name = |path: &str| path[API_FOLDER.len() + 1..].trim_end_matches(".txt").replace('-', "_");
     let lists = lists.into_iter().map(|(path, text)| (name(&path), text)).collect();
     let mut lines = promises::list_all(&lists);
     lines.extend(list_features(checkout)?);
@@ -133,13 +135,14 @@ fn list_items(workspace: &Workspace) -> Result<BTreeMap<String, String>> {
     let folder = document(workspace, &packages)?;
     let list = |package: String| {
         let library = rustdoc::Library::read(&folder, &package.replace('-', "_"))?;
-        Ok((format!("{FOLDER}/{package}.txt"), library.list_visible()?))
+        Ok((format!("{API_FOLDER}/{package}.txt"), library.list_visible()?))
     };
     packages.into_iter().map(list).collect()
 }
 
 fn read_lists(workspace: &Workspace) -> Result<BTreeMap<String, String>> {
-    let is_list = |path: &str| path.starts_with(&format!("{FOLDER}/")) && path.ends_with(".txt");
+    let is_list =
+        |path: &str| path.starts_with(&format!("{API_FOLDER}/")) && path.ends_with(".txt");
     let files = workspace.read_files()?.into_iter().filter(|file| is_list(&file.path));
     Ok(files.map(|file| (file.path, file.text)).collect())
 }

@@ -64,7 +64,7 @@ enum Command {
     Guest(test::guest::Args),
     /// Records in releases/ what a release promises, so that the tests hold later code to it.
     Freeze(freeze::Args),
-    /// Rewrites the lists of the public API in docs/api.
+    /// Rewrites the lists of the public API in releases/current.
     Api,
     /// Builds the pages in docs/ as an mdBook, and checks their spelling and links.
     Book,

@@ -1,4 +1,4 @@
-//! Turns the lists of `docs/api` into the lines of a release's `rust.txt`.
+//! Turns the lists of `releases/current` into the lines of a release's `rust.txt`.
 //!
 //! A line is a public path, and after a space what is promised of it, if anything.
 

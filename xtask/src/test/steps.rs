@@ -119,7 +119,7 @@ pub(super) const STEPS: &[Step] = &[
     Step::new(Lint, "deny", "licences, banned crates, sources", |at, _| deny(at))
         .needs(&[Need::CosmosCrates, Need::Deny])
         .ignores(&[Pages, Clients, RustAndSql]),
-    Step::new(Lint, "doc", "rustdoc has no warnings, and docs/api is current", |at, _| {
+    Step::new(Lint, "doc", "rustdoc has no warnings, and the API lists are current", |at, _| {
         build_documentation(at)
     })
     .needs(&[Compilers])
