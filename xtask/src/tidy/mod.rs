@@ -14,6 +14,7 @@ mod reference;
 mod size;
 mod suites;
 mod syntax;
+mod words;
 
 use std::process::ExitCode;
 
@@ -48,7 +49,7 @@ const TREE_RULES: &[TreeRule] = &[
 /// What to check or measure.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Count the lines of product code per crate instead.
+    /// Count the lines of product code per crate, and the words of the manual, instead.
     #[arg(long)]
     size: bool,
     /// Print the counts as one line of JSON.

@@ -8,7 +8,7 @@ use super::finding::Finding;
 use crate::workspace::{TextFile, strip_layer};
 
 /// The book's table of contents.
-const CONTENTS: &str = "docs/SUMMARY.md";
+pub(super) const CONTENTS: &str = "docs/SUMMARY.md";
 
 /// Checks that every page in `docs/` is in the table of contents.
 pub(super) fn check_contents(files: &[TextFile]) -> Vec<Finding> {
@@ -69,7 +69,7 @@ fn find_page_paths(line: &str) -> impl Iterator<Item = &str> {
 }
 
 /// The relative targets of `[text](target)`, except PNG images: tidy sees only text files.
-fn find_links(line: &str) -> impl Iterator<Item = &str> {
+pub(super) fn find_links(line: &str) -> impl Iterator<Item = &str> {
     line.split("](").skip(1).filter_map(|rest| {
         let target = rest.split([')', '#', ' ']).next()?;
         let is_relative = !target.is_empty() && !target.contains("://");

@@ -5,11 +5,13 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::path::Path;
 
+use serde_json::json;
 use syn::spanned::Spanned;
 use syn::visit::{self, Visit};
 use syn::{Attribute, Item};
 
 use super::syntax::is_test_only;
+use super::words;
 use crate::workspace::{TextFile, is_demo, is_product, is_product_source};
 
 /// Returns the number of lines of Rust by the folder of each crate.
@@ -39,7 +41,7 @@ fn measure_sql<'a>(files: &[TextFile], crates: &[&'a str]) -> BTreeMap<&'a str, 
 }
 
 /// Prints the figures as a table, or as one line of JSON. There, `crates` and `total` count both
-/// languages, and `sql` has SQL's share of each crate.
+/// languages, and `sql` has SQL's share of each crate. The manual's words follow.
 pub(super) fn print(files: &[TextFile], as_json: bool) {
     let mut crates = measure_rust(files);
     let sql = measure_sql(files, &Vec::from_iter(crates.keys().copied()));
@@ -47,14 +49,18 @@ pub(super) fn print(files: &[TextFile], as_json: bool) {
         *crates.entry(folder).or_default() += lines;
     }
     let total: usize = crates.values().sum();
+    let (guide, book) = words::measure(files);
     if as_json {
-        return println!("{}", serde_json::json!({ "crates": crates, "sql": sql, "total": total }));
+        let words = json!({ "guide": guide, "book": book });
+        let all = json!({ "crates": crates, "sql": sql, "total": total, "words": words });
+        return println!("{all}");
     }
     println!("{:<36} {:>7} {:>7} {:>7}", "crate", "Rust", "SQL", "both");
     let rows = crates.iter().map(|(name, both)| (*name, *sql.get(name).unwrap_or(&0), *both));
     for (name, sql, both) in rows.chain([("total", sql.values().sum(), total)]) {
         println!("{name:<36} {:>7} {sql:>7} {both:>7}", both - sql);
     }
+    println!("\nhand-written words: {guide} in the guide, {book} in the whole book");
 }
 
 /// Counts a file and the files of its modules, which lie in `folder`.
