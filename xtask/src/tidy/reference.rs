@@ -1,4 +1,4 @@
-//! Generates the tables of limits, metrics and log events in `docs/reference/`.
+//! Generates the tables of limits, metrics and log events in `docs/reference/`, and the runbook.
 //!
 //! The tests compare them with the pages. With `POSTRIDER_REWRITE_PAGES` set, they write the pages.
 
@@ -25,14 +25,19 @@ fn read_sources() -> Vec<TextFile> {
 
 /// Asserts that the table at the end of `page` has exactly these rows, or writes them.
 fn compare_or_write(page: &str, rows: &str) {
+    compare_or_write_after(page, RULE, rows);
+}
+
+/// Asserts that exactly `rest` follows the last `mark` in `page`, or writes it there.
+fn compare_or_write_after(page: &str, mark: &str, rest: &str) {
     let text = read_file(page);
-    let (head, shown) = text.rsplit_once(RULE).expect("a table");
-    if shown != rows {
+    let (head, shown) = text.rsplit_once(mark).expect(mark);
+    if shown != rest {
         assert!(
             std::env::var_os("POSTRIDER_REWRITE_PAGES").is_some(),
             "{page} differs from the code; run this test with POSTRIDER_REWRITE_PAGES=1"
         );
-        std::fs::write(format!("{ROOT}/{page}"), [head, RULE, rows].concat()).expect(page);
+        std::fs::write(format!("{ROOT}/{page}"), [head, mark, rest].concat()).expect(page);
     }
 }
 
@@ -123,4 +128,20 @@ fn the_pages_show_every_log_event() {
     }
     compare_or_write(page, &rows);
     assert!(unexplained.is_empty(), "write the meaning of {unexplained:?} in {page}");
+}
+
+/// Each rule ends with its remedy, in the annotation `description`. Links there start at the root.
+#[test]
+fn the_pages_show_every_alert() {
+    let mut sections = String::new();
+    for rule in read_file("packaging/monitoring/alerts.yml").split("- alert: ").skip(1) {
+        let name = rule.lines().next().expect("a name");
+        let (_, remedy) = rule.split_once(" description: |\n").expect(name);
+        sections += &format!("\n## {name}\n\n");
+        for line in remedy.trim_end().lines() {
+            sections += &line.trim_start().replace("](docs/", "](");
+            sections.push('\n');
+        }
+    }
+    compare_or_write_after("docs/runbook.md", "Do not edit the rest. -->\n", &sections);
 }
