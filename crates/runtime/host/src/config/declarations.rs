@@ -8,9 +8,15 @@ use std::time::Duration;
 
 use postrider_kinds::KINDS;
 use postrider_servers::pages::{compare_or_write, locate};
-use postrider_settings::{Key, Lookup, Place, Reader, Section, Setting, Settings, Shape};
+use postrider_settings::{
+    EntraConfig, Key, Lookup, Place, Reader, Section, Setting, Settings, Shape,
+};
+use postrider_transport::{AuthConfig, TlsConfig};
 
 use super::sections::{DeliveryConfig, KIND, list_fixed_sections};
+
+const REFERENCE: &str = "docs/reference/configuration.md";
+const TABLE_HEAD: &str = "| key | default | values | meaning |\n|---|---|---|---|\n";
 
 /// Returns the name and the keys of every section and of every kind in this build.
 fn list_tables() -> Vec<(&'static str, Vec<&'static Key>)> {
@@ -102,8 +108,25 @@ fn every_time_and_size_is_a_text_with_a_unit_and_has_bounds() {
     }
 }
 
-fn render_table(keys: &[&Key]) -> String {
-    let mut table = "| key | default | values | meaning |\n|---|---|---|---|\n".to_owned();
+/// Returns the groups of keys that many kinds take. Each has a section "NAME keys".
+fn list_shared_tables() -> Vec<(&'static str, Vec<&'static Key>)> {
+    vec![("TLS", TlsConfig::keys()), ("Login", AuthConfig::keys()), ("Entra", EntraConfig::keys())]
+}
+
+/// Replaces the rows of each shared group with one row that links to the group's table.
+fn link_shared_rows(table: &str, mut rows: String) -> String {
+    for (name, keys) in list_shared_tables() {
+        if name != table {
+            let anchor = name.to_lowercase();
+            let link = format!("| [{name} keys](#{anchor}-keys) | | | See their table. |\n");
+            rows = rows.replace(&render_rows(&keys), &link);
+        }
+    }
+    rows
+}
+
+fn render_rows(keys: &[&Key]) -> String {
+    let mut table = String::new();
     for key in keys {
         let default = match key.format_default() {
             _ if key.required => "required".to_owned(),
@@ -135,10 +158,10 @@ fn render_table(keys: &[&Key]) -> String {
 /// The table of NAME follows the line `<!-- keys: NAME -->` in the reference or a sink's README.
 #[test]
 fn the_pages_show_the_declared_keys() {
-    for (name, keys) in list_tables() {
+    for (name, keys) in [list_tables(), list_shared_tables()].concat() {
         let marker = format!("<!-- keys: {name} -->\n");
         let readme = format!("crates/sinks/{name}/README.md");
-        let pages = ["docs/reference/configuration.md", readme.as_str()];
+        let pages = [REFERENCE, readme.as_str()];
         let found = pages.iter().find_map(|page| {
             let text = std::fs::read_to_string(locate(page)).ok()?;
             Some((text.find(&marker)? + marker.len(), text, page))
@@ -146,7 +169,11 @@ fn the_pages_show_the_declared_keys() {
         let (start, mut text, page) = found.unwrap_or_else(|| panic!("no page has {marker}"));
         let rows = text[start..].split_inclusive('\n').take_while(|line| line.starts_with('|'));
         let length: usize = rows.map(str::len).sum();
-        text.replace_range(start..start + length, &render_table(&keys));
+        let mut rows = render_rows(&keys);
+        if *page == REFERENCE {
+            rows = link_shared_rows(name, rows);
+        }
+        text.replace_range(start..start + length, &format!("{TABLE_HEAD}{rows}"));
         compare_or_write(page, &text);
     }
 }
