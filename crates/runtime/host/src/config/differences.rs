@@ -1,6 +1,6 @@
 //! Finds the settings that behave differently than in Postrider's first release.
 //!
-//! docs/upgrade-older.md lists all cases. A file does not say which release it was written for, so
+//! releases/UPGRADING.md lists all cases. A file does not say which release it was written for, so
 //! a note about a changed default is shown until the file gives that setting a value.
 
 use postrider_adapter::Difference;
