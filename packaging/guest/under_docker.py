@@ -67,7 +67,7 @@ def make_stand_ins() -> None:
 
 
 def follow_compose_page() -> None:
-    page = (CHECKOUT / "docs/containers.md").read_text()
+    page = (CHECKOUT / "samples/compose/README.md").read_text()
     put("checkout/compose.yaml", re.findall(r"(?s)```yaml\n(.*?)```", page)[0])
     put("checkout/compose.override.yaml", OVERRIDE)
     commands = re.findall(r"(?s)```sh\n(.*?)```", page)[0]

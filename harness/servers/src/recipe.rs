@@ -1,4 +1,4 @@
-//! Runs a page of `docs/recipes` as its reader would, and compares what it prints with the page.
+//! Runs a sample's README as its reader would, and compares what it prints with the page.
 //!
 //! Invariant: the blocks tagged `sh recipe` run in turn, in one shell and an empty folder. Each
 //! must succeed, and print the `text` block that follows it, or nothing if none follows.

@@ -18,7 +18,7 @@ fn prepare_with_psql(page: &str) -> Recipe {
 fn events_from_postgres_reach_a_consumer_of_kafka_which_skips_repeats() {
     let database = postrider_servers::postgres::shared(Version::V18).expect("a server");
     let broker = postrider_servers::kafka::Tenant::join_shared().expect("a broker");
-    prepare_with_psql("docs/recipes/postgres-to-kafka.md")
+    prepare_with_psql("samples/postgres-to-kafka/README.md")
         .program("python3", python::find_program().expect("Python"))
         .variable("DATABASE_URL", database.url())
         .variable("KAFKA_BROKERS", broker.address.to_string())
@@ -31,7 +31,7 @@ fn events_from_postgres_reach_a_consumer_of_kafka_which_skips_repeats() {
 fn table_changes_keep_a_second_database_equal_to_the_first() {
     // On a shared server, the new slot would wait for the open transactions of other tests.
     let server = Options::new(Version::V18).launch().expect("a server");
-    prepare_with_psql("docs/recipes/table-changes.md")
+    prepare_with_psql("samples/table-changes/README.md")
         .program("python3", python::find_program().expect("Python"))
         .variable("DATABASE_URL", server.url("postgres", "postgres"))
         .assert_output();
@@ -49,7 +49,7 @@ fn events_from_mysql_reach_a_queue_in_order() {
     let account =
         format!("CREATE USER {name} IDENTIFIED BY 'secret'; GRANT ALL ON {name}.* TO {name}");
     database.sql(&account).expect("an account with a password");
-    prepare("docs/recipes/mysql-to-sqs.md")
+    prepare("samples/mysql-to-sqs/README.md")
         .program("mysql", database.version().find_program("mysql").expect("the client"))
         .variable("MYSQL_HOST", database.address().ip().to_string())
         .variable("MYSQL_PORT", database.address().port().to_string())
@@ -67,7 +67,7 @@ fn events_from_mysql_reach_a_queue_in_order() {
 fn a_fleet_delivers_for_two_tenants_and_for_one_that_is_added() {
     // The page chooses the names of its databases, so it needs a server of its own.
     let server = Options::new(Version::V18).launch().expect("a server");
-    prepare_with_psql("docs/recipes/fleet.md")
+    prepare_with_psql("samples/fleet/README.md")
         .variable("SERVER_URL", format!("postgres://postgres@127.0.0.1:{}", server.port()))
         .variable("CONSOLE", "127.0.0.1:0")
         .assert_output();
