@@ -18,6 +18,7 @@ from .webhooks import KEY, Request, catch_requests
 
 BLOCK = re.compile(r"^```(\w*) ?([^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 README = ROOT / "README.md"
+README_LANGUAGE = "python"
 MAX_APPEND_LINES = 10
 
 
@@ -30,14 +31,17 @@ def _list_lines(code: str) -> list[str]:
 
 
 def check_readme(language: Language) -> None:
-    """The README shows only lines of the page's first example, which is short."""
+    """The README links to the page, and shows only lines of its short first example."""
     tag, _, code = BLOCK.findall(_read_page(language).partition("\n## Append")[2])[0]
     example = _list_lines(code)
     if len(example) > MAX_APPEND_LINES:
         raise Failure(f"the example has {len(example)} lines; the limit is {MAX_APPEND_LINES}")
-    blocks = BLOCK.findall(README.read_text())
+    readme = README.read_text()
+    if f"](docs/languages/{language.name}.md)" not in readme:
+        raise Failure(f"README.md has no link to the page of {language.name}")
+    blocks = BLOCK.findall(readme)
     shown = [line for one, _, code in blocks if one == tag for line in _list_lines(code)]
-    if not shown:
+    if not shown and language.name == README_LANGUAGE:
         raise Failure(f"README.md has no block of {tag}")
     expect("lines of README.md that the page lacks", [s for s in shown if s not in example], [])
 

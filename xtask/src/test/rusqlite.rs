@@ -1,4 +1,4 @@
-//! The step `rusqlite`: the README's program delivers its event with the oldest accepted rusqlite,
+//! The step `rusqlite`: `hello_outbox` delivers its event with the oldest accepted rusqlite,
 //! and `postrider-app` compiles with the newest.
 //!
 //! The workspace's lock file has neither, so each is a project of its own.

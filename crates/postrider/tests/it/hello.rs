@@ -1,25 +1,18 @@
-//! Hello outbox: the same in the README, and true.
+//! Hello outbox: the README links to it, and it delivers its event.
 //!
-//! Invariant: what the README shows is what is compiled and run here.
+//! Invariant: the file that the README links to is what is compiled and run here.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
 use crate::examples::{example_command, exit_in_time};
 
-const SOURCE: &str = include_str!("../../examples/hello_outbox.rs");
 const README: &str = include_str!("../../../../README.md");
 
-/// The example without its head.
-fn program() -> &'static str {
-    SOURCE.split_once("\n\n").unwrap().1
-}
-
 #[test]
-fn the_readmes_first_block_of_rust_is_the_example() {
-    let (_, rest) = README.split_once("```rust\n").expect("the README has a block of Rust");
-    let (block, _) = rest.split_once("```").expect("the block ends");
-    assert_eq!(block, program());
+fn the_readme_links_to_the_example_and_has_no_untested_copy() {
+    assert!(README.contains("](crates/postrider/examples/hello_outbox.rs)"));
+    assert!(!README.contains("```rust"));
 }
 
 #[test]

@@ -5,27 +5,48 @@ use postrider_servers::postgres::{Version, shared};
 use crate::harness::{Home, Receiver, RunningProcess, eventually};
 
 const README: &str = include_str!("../../../../../README.md");
+const START: &str = include_str!("../../../../../docs/start.md");
 const KEY: &str = "whsec_MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=";
 
-fn find_block(tag: &str) -> &'static str {
-    README.split("```").find_map(|block| block.strip_prefix(tag)).expect("a block")
+fn find_block(page: &'static str, tag: &str) -> &'static str {
+    page.split("```").find_map(|block| block.strip_prefix(tag)).expect("a block")
 }
 
 #[test]
-fn the_file_is_the_readmes_and_refers_to_the_variable_with_the_password() {
+fn the_file_is_the_manuals_and_refers_to_the_variable_with_the_password() {
+    let (_, section) = START.split_once("## Deliver to a webhook instead").expect("the section");
+    let shown = find_block(section, "toml config");
     let url = "postgres://app:hunter2@localhost/shop";
     for given in ["env:DATABASE_URL", url] {
         let home = Home::new();
         let mut new = home.command(&["config", "new", given, "http://localhost:8080/events"]);
         let done = new.env("DATABASE_URL", url).env("WEBHOOK_KEY", KEY).output().expect("started");
         assert!(done.status.success() && !format!("{done:?}").contains("hunter2"), "{done:?}");
-        assert_eq!(home.read_lines("postrider.toml").trim(), find_block("toml config").trim());
+        assert_eq!(home.read_lines("postrider.toml").trim(), shown.trim());
     }
 }
 
 #[test]
 #[ignore = "needs: postgres"]
-fn the_readmes_steps_deliver_an_event_to_a_webhook() {
+fn the_readmes_steps_print_its_event() {
+    let database = shared(Version::V15).expect("a server");
+    let home = Home::new();
+    let start = |line: &str, more: &[&str]| {
+        assert!(README.contains(&format!("\npostrider {line} ")), "the README lacks {line}");
+        let mut command = home.command(&Vec::from_iter(line.split(' ')));
+        command.args(more).env("DATABASE_URL", database.url());
+        RunningProcess::spawn(command)
+    };
+    assert_eq!(start("config new env:DATABASE_URL -", &[]).wait_for_exit(), Some(0));
+    assert_eq!(start("init", &[]).wait_for_exit(), Some(0));
+    let relay = start("run", &["--admin", "127.0.0.1:0"]);
+    database.psql(find_block(README, "sql")).expect("appended");
+    relay.wait_for_line(r#""data":{"order": 42}"#);
+}
+
+#[test]
+#[ignore = "needs: postgres"]
+fn the_file_for_a_webhook_delivers_the_readmes_event() {
     let database = shared(Version::V15).expect("a server");
     let receiver = Receiver::start();
     let home = Home::new();
@@ -38,7 +59,7 @@ fn the_readmes_steps_deliver_an_event_to_a_webhook() {
     assert_eq!(start(&["config", "new", "env:DATABASE_URL", &url]).wait_for_exit(), Some(0));
     let relay = start(&["run", "--init", "--admin", "127.0.0.1:0"]);
     relay.wait_for_line("postrider doctor says how");
-    database.psql(find_block("sql")).expect("appended");
+    database.psql(find_block(README, "sql")).expect("appended");
     let delivery = eventually("the event arrives", || receiver.accepted().pop());
     assert_eq!(delivery.body, r#"{"order": 42}"#);
 }
