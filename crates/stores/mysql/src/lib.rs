@@ -5,6 +5,22 @@
 //!
 //! Invariant: an event gets its position after its commit, when a reader moves it from the outbox
 //! to the feed. Only one such move runs at a time (`mover.rs`).
+//!
+//! # Rare waits
+//!
+//! Writers of different keys normally do not wait for each other. These cases can still slow or
+//! fail an append:
+//!
+//! - Two transactions that wait for a new or long unused key can deadlock if the key's first
+//!   writer rolls back.
+//! - When retention deletes a key's last event, it locks that key for one short transaction. If a
+//!   stalled semisynchronous replica holds up that commit, an append to the key waits too.
+//! - A dump without `--single-transaction` locks all tables in the order of their names. A
+//!   transaction that writes in another order, such as `users` or the inbox before an append, can
+//!   deadlock with it.
+//!
+//! During a long transaction, such as a dump, InnoDB cannot purge deleted outbox rows, so the
+//! relay's queries use more processor time.
 
 mod address;
 mod advice;
