@@ -184,9 +184,5 @@ mod later_guide {}
 mod feed_client_guide {}
 
 #[cfg(all(doctest, feature = "sqlserver"))]
-#[doc = include_str!("../../../docs/stores/sqlserver.md")]
+#[doc = include_str!("../../stores/sqlserver/README.md")]
 mod sqlserver_guide {}
-
-#[cfg(all(doctest, feature = "postgres", feature = "relay"))]
-#[doc = include_str!("../../../docs/stores/postgres.md")]
-mod postgres_guide {}

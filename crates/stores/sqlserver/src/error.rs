@@ -125,7 +125,7 @@ fn explain_permanent(number: u32) -> Option<&'static str> {
 }
 
 /// Returns the kind of an error that a procedure in `migrations/` throws.
-/// docs/stores/sqlserver-operate.md has the whole table.
+/// The crate's README has the whole table.
 fn classify_thrown(number: u32) -> ErrorKind {
     match number {
         // A lock timed out, waiting for a lock deadlocked, or another transaction changed the rows.

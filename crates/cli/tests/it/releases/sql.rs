@@ -52,7 +52,8 @@ fn compare_routines(scope: &str, routines: &[Routine], pages: &str) {
 
 /// Returns the users' pages about a database while a release is frozen, and nothing otherwise.
 fn read_pages(database: &str) -> String {
-    let paths = find_freeze_folder().map(|_| list_sources("docs")).unwrap_or_default();
+    let places = ["docs", "samples/sqlserver-feeds", "crates/stores/sqlserver/README.md"];
+    let paths = find_freeze_folder().map(|_| places.map(list_sources).concat()).unwrap_or_default();
     let own = paths.iter().filter(|path| path.contains(database) && !path.contains("/design/"));
     own.filter_map(|path| read_source(path)).collect()
 }

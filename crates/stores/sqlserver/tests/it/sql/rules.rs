@@ -136,7 +136,7 @@ fn every_error_is_in_the_table_of_the_guide_and_no_other_is() {
     thrown.extend(find_numbers(CHECK_NAMES, "throw "));
     thrown.extend(find_numbers(include_str!("../../../src/sql/feed_read.sql"), "throw "));
     thrown.extend(find_numbers(include_str!("../../../src/table/check.sql"), "throw "));
-    let page = include_str!("../../../../../../docs/stores/sqlserver-operate.md");
+    let page = include_str!("../../../README.md");
     let listed = find_numbers(page, "\n| ");
     assert_eq!(thrown, listed);
 }

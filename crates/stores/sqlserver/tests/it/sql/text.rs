@@ -21,10 +21,12 @@ pub(crate) fn read_folder(folder: &str) -> String {
     paths.iter().map(|path| std::fs::read_to_string(path).expect("a text")).collect()
 }
 
-/// The guide's pages that have SQL, in the order in which their blocks run.
+/// The guide's pages that have SQL, in the order in which their blocks run. Blocks marked `tsql`
+/// need a relay's own schema, and are not run.
 pub(crate) const GUIDE: &str = concat!(
-    include_str!("../../../../../../docs/stores/sqlserver-feeds.md"),
-    include_str!("../../../../../../docs/stores/sqlserver-operate.md"),
+    include_str!("../../../../../../docs/stores/sqlserver-tables.md"),
+    include_str!("../../../../../../samples/sqlserver-feeds/README.md"),
+    include_str!("../../../README.md"),
     include_str!("../../../../../../docs/stores/sqlserver.md"),
 );
 
