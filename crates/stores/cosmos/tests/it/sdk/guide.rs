@@ -1,11 +1,11 @@
-//! Runs the code blocks of `docs/stores/cosmos.md`.
+//! Runs the code blocks of `samples/cosmos/README.md`.
 
 use postrider_servers::cosmos_sdk::Sdk;
 
 use super::fixture::Fixture;
 use super::run::Script;
 
-const PAGE: &str = include_str!("../../../../../../docs/stores/cosmos.md");
+const PAGE: &str = include_str!("../../../../../../samples/cosmos/README.md");
 
 /// The page's one block in a language.
 fn find_block(language: &str) -> &'static str {
