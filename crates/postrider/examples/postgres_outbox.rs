@@ -1,7 +1,8 @@
 //! Hello outbox on PostgreSQL: a business row and its event in one transaction, delivered as a line
 //! of JSON.
 //!
-//! Invariant: the guide's first program is this one.
+//! It needs the feature `postgres`. `append` also accepts a transaction of your own driver. After
+//! you commit that, `store.ring()` wakes a relay in the same process before its next poll.
 
 use std::io::stdout;
 

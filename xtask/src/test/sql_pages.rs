@@ -14,7 +14,9 @@ use crate::process;
 use crate::workspace::TextFile;
 
 /// The pages on PostgreSQL's outbox, by the start of their path in the manual.
-const OUTBOX: &str = "stores/postgres";
+const OUTBOX: [&str; 2] = ["stores/postgres", "appendix/postgres"];
+/// The sample that reads an outbox without a relay.
+const SQL_FEEDS: &str = "samples/postgres-sql-feeds/README.md";
 /// The page on the write-ahead log, whose outbox is initialised for it.
 const WAL: &str = "docs/stores/postgres-wal.md";
 /// Pages on the changes of tables. They create their tables after `init`, so none is published.
@@ -38,9 +40,7 @@ pub(super) fn run(pages: &[TextFile], programs: &Path, shown: &mut String) -> Re
     let pages: Vec<_> = pages
         .iter()
         .filter(|page| page.path.ends_with(".md"))
-        .filter(|page| {
-            page.path.starts_with(&format!("docs/{OUTBOX}")) || page.path.starts_with(CHANGES)
-        })
+        .filter(|page| is_about_postgres(&page.path))
         .filter_map(|page| Some((page.path.as_str(), parse_example(&page.text)?)))
         .collect();
     for version in Version::ALL {
@@ -56,6 +56,12 @@ pub(super) fn run(pages: &[TextFile], programs: &Path, shown: &mut String) -> Re
         }
     }
     Ok(tally)
+}
+
+/// Returns whether the SQL on this page is for PostgreSQL, and has to run.
+fn is_about_postgres(path: &str) -> bool {
+    let is_outbox = OUTBOX.iter().any(|start| path.starts_with(&format!("docs/{start}")));
+    is_outbox || path == SQL_FEEDS || path.starts_with(CHANGES)
 }
 
 /// The page's blocks of SQL, each in the line in which it stands there, and those of text behind.

@@ -1,19 +1,16 @@
-//! The example on PostgreSQL, run as a user would, and the same in the guide.
+//! The example on PostgreSQL, run as a user would, and the link to it in the manual.
 
 use postrider_servers::postgres::{Version, shared};
 
 use crate::examples::example_command;
 use crate::hello::assert_delivers;
 
-const SOURCE: &str = include_str!("../../examples/postgres_outbox.rs");
-const GUIDE: &str = include_str!("../../../../docs/stores/postgres.md");
+const GUIDE: &str = include_str!("../../../../docs/appendix/postgres.md");
 
 #[test]
-fn the_guides_first_block_of_rust_is_the_example() {
-    let program = SOURCE.split_once("\n\nuse ").map(|(_, rest)| format!("use {rest}"));
-    let (_, rest) = GUIDE.split_once("```rust,no_run\n").expect("the guide has a block of Rust");
-    let (block, _) = rest.split_once("```").expect("the block ends");
-    assert_eq!(Some(block), program.as_deref());
+fn the_guide_links_to_the_example_and_has_no_untested_copy() {
+    assert!(GUIDE.contains("(../../crates/postrider/examples/postgres_outbox.rs)"));
+    assert!(!GUIDE.contains("```rust"));
 }
 
 #[test]

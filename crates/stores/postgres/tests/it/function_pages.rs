@@ -48,14 +48,15 @@ const SECTIONS: &[(&str, &str)] = &[
 const INTRODUCTION: &str = "\
 This page describes the functions that you can call on PostgreSQL. All other functions in the
 schema are internal. The guides show how to [append](../stores/postgres.md) and how to
-[read a feed](../stores/postgres-feeds.md).
+[read a feed](../../samples/postgres-sql-feeds/README.md).
 
 - The functions are in Postrider's schema, which is `postrider` by default: `postrider.append(…)`.
 - [An installation of the outbox alone](../stores/postgres-owner.md#what-is-installed) lacks the
   functions of the other features.
 - `NAME` stands for the name of an outbox. For the default outbox, call `outbox_lock_keys`.
-- [The table of rights](../stores/postgres-operate.md#rights) shows who may call which function.
-- [The table of errors](../stores/postgres-feeds.md#errors) explains the codes that begin with `PR`.
+- [The table of rights](postgres-rights.md) shows who may call which function.
+- [The table of errors](../../samples/postgres-sql-feeds/README.md#errors) explains the codes that
+  begin with `PR`.
 ";
 
 /// One definition of an SQL function. An overloaded function has several.
@@ -149,7 +150,8 @@ fn the_pages_show_the_comments_of_the_sql_functions() {
 /// A function is public if any page calls it, or if its comment has a paragraph `Errors:`.
 #[test]
 fn every_public_sql_function_has_a_page() {
-    let docs = read_files(Path::new(DOCS), "md").concat();
+    let sample = include_str!("../../../../../samples/postgres-sql-feeds/README.md");
+    let docs = read_files(Path::new(DOCS), "md").concat() + sample;
     let listed: Vec<_> = SECTIONS.iter().flat_map(|(_, names)| names.split_whitespace()).collect();
     for function in list_functions() {
         let names = function.list_names();

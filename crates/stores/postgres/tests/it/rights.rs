@@ -11,7 +11,7 @@ on_both_versions! {
 
 pub(crate) const ATTEMPTS: &str = include_str!("sql/attempts.sql");
 const GUIDE: &str =
-    concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/stores/postgres-operate.md");
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/reference/postgres-rights.md");
 const TABLE_HEAD: &str = "| part | may | on |\n|---|---|---|\n";
 
 /// A call that fails for its arguments was allowed. Any other statement must succeed or be denied;
