@@ -3,6 +3,16 @@
 //! Invariant: a key is added to the list before its row is handed out, and is removed only after
 //! its delete is checkpointed. A key that stays too long causes a needless delete, never a wrong
 //! one.
+//!
+//! # How deleted rows are found
+//!
+//! With the setting `find_deletes`, the stream writes each event's key and position to the table
+//! `change_key` before it passes the event on to the sink. A snapshot sends every existing row, and
+//! so records a new position for its key. So after the snapshot, a key whose position is older than
+//! the snapshot belongs to a deleted row.
+//!
+//! The stream sends a delete for such a key, and forgets the key only after the checkpoint has
+//! passed that delete. A crash can therefore repeat a delete, but cannot lose one.
 
 use std::collections::{HashMap, VecDeque};
 

@@ -11,6 +11,16 @@
 //! [`Stream::poll_catalog`] lists the phases, each with the reason for its place. A phase that
 //! handles tables takes three steps for each: it reads what it needs, asks a function in
 //! `decision.rs`, which has no effects, and applies the answer to the table's state.
+//!
+//! # Changes without a row
+//!
+//! The log has no row changes for a migration that rewrites a table or redefines a type. So the
+//! stream polls the catalog, and compares each table's columns, types and data files with the
+//! description stored at the checkpoint. If the stream finds such a migration, `postrider status`
+//! advises a snapshot. New files can mean that a migration has rewritten the values, or only that
+//! `VACUUM FULL` has run. `VACUUM FULL` keeps each row's `xmin`, the id of the transaction that
+//! wrote the row. So if a row in the table's first 64 disk blocks has an `xmin` from before the
+//! files changed, the stream concludes that no value has changed.
 
 mod decision;
 mod filters;

@@ -3,6 +3,21 @@
 //!
 //! Invariant: the table's changes that the scan sees come before its begin, and all others after
 //! it. A change that may concern one of its rows comes after all of them. No change is left out.
+//!
+//! # How a scan is ordered
+//!
+//! Reading in key order needs a unique index on the key. The stream *scans* a table without that
+//! index: all chunks share one view (the set of committed transactions that they see), and each
+//! chunk reads a range of the table's disk blocks.
+//!
+//! The scan's first event tells the receiver to empty its copy of the table. The table's changes
+//! that are in the view must come before that event, and all other changes after it. If these two
+//! groups of changes are interleaved in the log, the stream starts again with a new view.
+//!
+//! During a scan, the stream cannot tell whether it has already sent a changed row. So if a
+//! transaction updates or deletes a row of the table, the stream holds back that transaction and
+//! all later changes until the last chunk is sent. An insert causes the same wait if the table has
+//! a key.
 
 use postrider_core::{Error, Result};
 use postrider_postgres_replication::Frame;

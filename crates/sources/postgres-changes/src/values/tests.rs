@@ -17,7 +17,7 @@ use tokio::runtime::Runtime;
 use super::{ColumnType, load_types};
 use crate::config::{BigintForm, ChangesConfig, TableConfigs};
 
-const PAGE: &str = include_str!("../../../../../docs/changes/types.md");
+const PAGE: &str = include_str!("../../tests/it/types.md");
 
 /// A database with the types that the page creates.
 struct Fixture {

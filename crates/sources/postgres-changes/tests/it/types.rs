@@ -1,6 +1,6 @@
 //! Values on their whole way, through a snapshot and through the log.
 //!
-//! Invariant: the expected values are those of docs/changes/types.md.
+//! Invariant: the expected values are those of `types.md`, which docs/changes/types.md includes.
 
 use postrider_postgres_session::quote_literal;
 use postrider_servers::postgres::{Options, Version};
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::support::{Fixture, configure};
 
-const PAGE: &str = include_str!("../../../../../docs/changes/types.md");
+const PAGE: &str = include_str!("types.md");
 /// Settings that change the text of values, unless the reader sets its own.
 const OTHER_STYLES: &str = "ALTER ROLE postgres SET datestyle = 'German';
     ALTER ROLE postgres SET intervalstyle = 'sql_standard';
