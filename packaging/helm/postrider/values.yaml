@@ -1,3 +1,6 @@
+# Helm checks the values' types against the chart's schema. helm install and helm upgrade warn about
+# an unknown key at the top level, but not about one below it.
+
 image:
   # The image's registry and name. A release's chart names the release's image.
   repository: postrider
@@ -13,6 +16,9 @@ replicas: 2
 
 # postrider.toml. The chart adds its own settings to [admin]. It goes into a ConfigMap: name secrets
 # by file:, and never write them here.
+# You may add [admin] for further settings, such as a TLS proxy's name in hosts. Leave out listen,
+# allow_plain and the certificate, because the probes use plain HTTP on port 9180. With a token, the
+# chart sets allow_plain itself, so expect the relay's advice about that setting.
 config: |
   [source]
   kind = "postgres-feed"
@@ -30,7 +36,9 @@ config: |
 secretName: postrider
 
 # The members of a fleet whose config has folder = "/run/postrider/members" under [fleet]. Running
-# relays pick up changes.
+# relays pick up changes, so no pod restarts. More than one relay needs [fleet.control] in config.
+# To remove a member, run helm upgrade with all your values except that member, and without
+# --reuse-values. ci/fleet-values.yaml is a complete example.
 fleet:
   # Each member's name, and the text of its file, which may be "". They go into a ConfigMap.
   members: {}
@@ -83,6 +91,7 @@ nameOverride: ""
 fullnameOverride: ""
 
 serviceAccount:
+  # To use an existing account, set this to false, and give its name.
   create: true
   # By default the Deployment's name, or "default" if create is false.
   name: ""
@@ -105,10 +114,13 @@ podSecurityContext:
     type: RuntimeDefault
 
 # These have the form that Kubernetes gives them in a pod.
+# Variables for env:NAME in config.
 env: []
 envFrom: []
+# For a second Secret, such as a database's certificate authority.
 extraVolumes: []
 extraVolumeMounts: []
+# For a sidecar, such as a database's proxy.
 initContainers: []
 extraContainers: []
 priorityClassName: ""

@@ -1,4 +1,4 @@
-//! The ten tasks of docs/operations/console.md, in a browser and through the pages alone.
+//! The ten tasks of samples/console/README.md, in a browser and through the pages alone.
 
 use super::browser::Browser;
 use super::fixture::{Fixture, OPERATOR, count_archived, seed_dead_letters};

@@ -2,6 +2,15 @@
 //!
 //! Invariant: a slow or unreachable collector can lose traces, but never affects a delivery. Spans
 //! hold neither payloads nor keys.
+//!
+//! | attribute of a span | value |
+//! |---|---|
+//! | `messaging.system` | `postrider`, or the broker's name with `broker_as_system = true` |
+//! | `messaging.operation.name`, `messaging.operation.type` | `send` |
+//! | `messaging.destination.name`, `messaging.message.id` | the event's topic and id |
+//! | `postrider.sink` | where the event goes |
+//! | `postrider.partition`, `postrider.position` | where the event was read |
+//! | `error.type` | the kind of error, or `held_back` if an earlier event of the key failed |
 
 use std::sync::Arc;
 
