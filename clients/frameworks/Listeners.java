@@ -19,6 +19,7 @@ import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.context.annotation.AnnotationConfigApplicationContext;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Import;
+import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DataSourceTransactionManager;
 import org.springframework.jdbc.datasource.DriverManagerDataSource;
 import org.springframework.kafka.annotation.EnableKafka;
@@ -31,6 +32,8 @@ import org.springframework.orm.jpa.JpaTransactionManager;
 import org.springframework.orm.jpa.LocalContainerEntityManagerFactoryBean;
 import org.springframework.orm.jpa.persistenceunit.PersistenceManagedTypes;
 import org.springframework.orm.jpa.vendor.HibernateJpaVendorAdapter;
+import org.springframework.stereotype.Component;
+import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.annotation.EnableTransactionManagement;
 import org.springframework.transaction.jta.JtaTransactionManager;
 import org.springframework.util.backoff.FixedBackOff;
@@ -87,11 +90,32 @@ public class Listeners {
     }
   }
 
+  /** Has the beans that Spring Boot would create. As in `ship`, the first attempt fails. */
+  @Import(ShippingListener.class)
   static class Spring {
-    final Inbox inbox =
-        new SpringOutbox(SOURCE).inbox("shipping", new DataSourceTransactionManager(SOURCE));
+    @Bean
+    SpringOutbox outbox() {
+      return new SpringOutbox(SOURCE);
+    }
 
-    // block: Spring
+    @Bean
+    PlatformTransactionManager transactionManager() {
+      return new DataSourceTransactionManager(SOURCE);
+    }
+
+    @Bean
+    JdbcTemplate jdbc() {
+      return new JdbcTemplate(SOURCE) {
+        @Override
+        public int update(String sql, Object... values) {
+          int rows = super.update(sql, values);
+          if (IS_FIRST.getAndSet(false)) {
+            throw new IllegalStateException("the handler fails");
+          }
+          return rows;
+        }
+      };
+    }
   }
 
   static class Shipping {
@@ -170,3 +194,5 @@ public class Listeners {
     }
   }
 }
+
+// block: Spring

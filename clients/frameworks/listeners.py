@@ -1,4 +1,4 @@
-"""Runs the blocks for Spring and JTA of docs/receive.md, and a listener that 0.1.1 taught."""
+"""Runs the manual's blocks for Spring and JTA, and a listener that 0.1.1 taught."""
 
 import os
 import time
@@ -15,6 +15,7 @@ from ..kit.report import expect
 from ..kit.stores import Store
 from . import relay
 
+PAGES = {"Spring": "docs/receive.md", "JTA": "docs/appendix/drivers.md"}
 APPLICATIONS = ("Spring", "Jta", "AcknowledgesInsideTransaction")
 # Hibernate and the database's driver come with the install of java.
 CLASSES = f".:{relay.INSTALLED}/jars/*:{CACHE}/clients/java/lib/*"
@@ -25,9 +26,9 @@ CREATE TABLE shipments (number serial, id uuid, details text)"""
 
 
 def _compile(topic: str) -> None:
-    page = (ROOT / "docs/receive.md").read_text()
     program = Path(__file__).with_name("Listeners.java").read_text()
-    for heading in ("Spring", "JTA"):
+    for heading, path in PAGES.items():
+        page = (ROOT / path).read_text()
         _, _, code = BLOCK.findall(page.partition(f"\n### {heading}\n")[2])[0]
         program = program.replace(f"// block: {heading}", code)
     own = program.replace('"orders", groupId = "shipping"', f'"{topic}", groupId = "{topic}"')

@@ -1,4 +1,4 @@
-"""Runs the consumers that the pages show: kills them again and again, and gives them trouble."""
+"""Runs the sample consumers and those of the pages: kills them often, and gives them trouble."""
 
 import os
 import re
@@ -8,18 +8,26 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from . import brokers
 from .consumer_trouble import Describe, check_trouble, check_unreadable_compression, run_aside
 from .language import Json, Language
-from .pages import BLOCK
-from .processes import ROOT, find_free_port, run, start
+from .pages import BLOCK, read_file
+from .processes import find_free_port, run, start
 from .report import Report, expect
 from .stores import FEED_TOKEN, Servers, Store
 
-PAGES = {name: f"sinks/{name}.md" for name in brokers.NAMES}
-PAGES |= {"sqs": "sinks/aws.md", "feed": "receive.md", "handle": "sinks/consumers.md"}
-# Each language's tag in the pages, its program in clients/consumers, and how it reads a variable.
+PAGES = {"feed": "samples/feed-readers/README.md"}
+# The brokers that each language's program in samples/consumers reads.
+SAMPLES = {
+    "go": ["kafka", "servicebus"],
+    "java": ["kafka", "servicebus"],
+    "python": brokers.NAMES,
+    "rust": ["kafka", "nats"],
+    "typescript": ["kafka", "servicebus"],
+}
+# Each language's tag in the pages, the name of its programs' files, and how it reads a variable.
 PROGRAMS = {
     "csharp": ("csharp", "Program.cs", 'Environment.GetEnvironmentVariable("{}")!'),
     "go": ("go", "main.go", 'os.Getenv("{}")'),
@@ -28,7 +36,7 @@ PROGRAMS = {
     "rust": ("rs", "consumer.rs", 'read_variable("{}")'),
     "typescript": ("ts", "consumer.ts", "process.env.{}!"),
 }
-# These strings of the pages become variables, so that one build serves every test.
+# These strings of the programs become variables, so that one build serves every test.
 VARIABLES = {
     "https://orders.example/feed": "FEED_URL",
     "localhost:9092": "BROKERS",
@@ -50,6 +58,8 @@ BROKERS = {"spring": "kafka"}
 EVENTS, KEYS, KILLS = 2000, 5, 20
 
 Check = Callable[[Servers, Json, int, Describe], None]
+# Returns the text of a file of the repository, or an empty text if the file is missing.
+Read = Callable[[str], str]
 
 # Past the gate, a handler slows down until it is killed. So no kill comes after the last event.
 TABLES = """
@@ -63,33 +73,76 @@ CREATE TRIGGER slow_down AFTER INSERT ON shipments FOR EACH ROW EXECUTE FUNCTION
 INSERT INTO postrider.inbox VALUES ('shipping', gen_random_uuid(), now() - interval '15 days')"""
 
 
-def _read_block(transport: str, tag: str) -> str:
+class Program(NamedTuple):
+    transports: list[str]
+    code: str
+
+
+def _read_block(transport: str, tag: str, read: Read, pages: dict[str, str]) -> str:
     if transport == "spring":
-        section = (ROOT / "docs/receive.md").read_text().partition("\n### Spring\n")[2]
+        section = read("docs/receive.md").partition("\n### Spring\n")[2]
+        # The program has its own inbox and handler. clients/frameworks runs the whole class.
+        methods = re.sub(
+            r"(?s)@Component.*?(  @KafkaListener.*)}", r"\1", BLOCK.findall(section)[0][2]
+        )
         # An annotation takes only constants, in which Spring fills in variables.
-        return re.sub('"(orders|shipping)"', '"${DESTINATION}"', BLOCK.findall(section)[0][2])
-    blocks = BLOCK.findall((ROOT / "docs" / PAGES[transport]).read_text())
+        return re.sub('"(orders|shipping)"', '"${DESTINATION}"', methods)
+    blocks = BLOCK.findall(read(pages[transport]))
     [code] = [code for one, mark, code in blocks if (one, mark) == (tag, "consumer")]
     return str(code)
 
 
-def _read_program(language: Language) -> str:
-    return (ROOT / "clients/consumers" / PROGRAMS[language.name][1]).read_text()
+def _insert_variables(code: str, language: Language) -> str:
+    for text, variable in VARIABLES.items():
+        code = code.replace(f'"{text}"', PROGRAMS[language.name][2].format(variable))
+    return code
 
 
-def _build_program(language: Language, folder: Path) -> None:
+def _fill_in_blocks(program: str, language: Language, read: Read, pages: dict[str, str]) -> Program:
     """Puts each block below the line that names it, and variables in place of its addresses."""
-    tag, name, read_variable = PROGRAMS[language.name]
     lines = []
-    for line in _read_program(language).splitlines():
+    for line in program.splitlines():
         lines.append(line)
         if transport := line.partition(" block: ")[2]:
-            code, indent = _read_block(transport, tag), line[: -len(line.lstrip())]
-            for text, variable in VARIABLES.items():
-                code = code.replace(f'"{text}"', read_variable.format(variable))
-            lines += [indent + one for one in code.splitlines()]
-    (folder / name).write_text("\n".join(lines))
-    run(**language.describe("consumers", folder))
+            code = _read_block(transport, PROGRAMS[language.name][0], read, pages)
+            indent = line[: -len(line.lstrip())]
+            lines += [indent + one for one in _insert_variables(code, language).splitlines()]
+    return Program(re.findall(r" block: (?!handle)(\w+)", program), "\n".join(lines))
+
+
+def _adapt_sample(sample: str, language: Language) -> Program:
+    """The inbox keeps its name, and TypeScript's package is compiled from its source."""
+    lines = [
+        line if "Inbox" in line else _insert_variables(line, language)
+        for line in sample.replace('"postrider-client"', '"./src/index.js"').splitlines()
+    ]
+    return Program(SAMPLES[language.name], "\n".join(lines))
+
+
+def list_programs(
+    language: Language, read: Read = read_file, pages: dict[str, str] = PAGES
+) -> list[Program]:
+    """Returns the program around the pages' blocks and the sample, where the language has them."""
+    name, programs = PROGRAMS[language.name][1], []
+    if program := read(f"clients/consumers/{name}"):
+        programs.append(_fill_in_blocks(program, language, read, pages))
+    if sample := read(f"samples/consumers/{name}"):
+        programs.append(_adapt_sample(sample, language))
+    return programs
+
+
+def build_programs(
+    language: Language, servers: Servers, programs: list[Program], wanted: set[str]
+) -> dict[str, Path]:
+    """Builds the programs for the wanted transports, and returns each transport's folder."""
+    folders: dict[str, Path] = {}
+    for program in programs:
+        if wanted.intersection(program.transports):
+            folder = servers.make_folder()
+            (folder / PROGRAMS[language.name][1]).write_text(program.code)
+            run(**language.describe("consumers", folder))
+            folders |= dict.fromkeys(program.transports, folder)
+    return folders
 
 
 def _describe_consumer(language: Language, folder: Path, sink: Json, port: int, own: Store) -> Json:
@@ -155,8 +208,13 @@ def _check_kills(servers: Servers, sink: Json, port: int, describe: Describe) ->
 
 
 def check_consumers(report: Report, language: Language, servers: Servers) -> None:
-    prefix, folder = f"{language.name}/consumers", servers.make_folder()
-    shown = re.findall(r" block: (?!handle)(\w+)", _read_program(language))
+    prefix = f"{language.name}/consumers"
+    programs: list[Program] = []
+    with report.guard(prefix):
+        programs = list_programs(language)
+    shown = [one for program in programs for one in program.transports]
+    # A sample that is missing must fail its tests, not remove them.
+    shown += [one for one in SAMPLES.get(language.name, []) if one not in shown]
     # Spring's listener sets nothing aside, so a record without headers would stop it for good.
     checks: dict[str, Check] = {"spring": partial(check_trouble, holds_back=True)}
     tests = [(one, "survives trouble", checks.get(one, check_trouble)) for one in shown]
@@ -177,15 +235,14 @@ def check_consumers(report: Report, language: Language, servers: Servers) -> Non
             port = find_free_port()
 
             def describe(own: Store) -> Json:
-                command = _describe_consumer(language, folder, sink, port, own)
+                command = _describe_consumer(language, folders[transport], sink, port, own)
                 command["env"]["TRANSPORT"] = transport
                 return command
 
             check(servers, sink, port, describe)
 
     with report.guard(prefix):
-        if tests:
-            _build_program(language, folder)
+        folders = build_programs(language, servers, programs, {test[0] for test in tests})
         for transport, title, check in tests:
             name = f"{prefix}/{transport} {title}"
             broker = BROKERS.get(transport, transport)

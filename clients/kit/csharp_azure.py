@@ -10,7 +10,7 @@ from .processes import ROOT, run, start
 from .report import Report, expect
 from .stores import Servers
 
-PAGE = ROOT / "docs/languages/csharp-azure.md"
+PAGE = ROOT / "samples/csharp-azure/README.md"
 RUN_TESTS = 'if (args is ["consumer"]) { await Postrider.Kit.ConsumerTests.RunAsync(); return; }'
 
 

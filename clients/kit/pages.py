@@ -3,6 +3,7 @@
 import os
 import re
 import shutil
+from collections.abc import Callable
 from contextlib import closing
 from functools import partial
 from http.client import HTTPConnection
@@ -20,10 +21,25 @@ BLOCK = re.compile(r"^```(\w*) ?([^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 README = ROOT / "README.md"
 README_LANGUAGE = "python"
 MAX_APPEND_LINES = 10
+# A language's page continues in a sample of its own, or in its section of the shared receivers.
+OWN_SAMPLES = {"fastapi": "fastapi", "nestjs": "nestjs", "rust": "axum"}
+SECTIONS = {"csharp": "C#", "go": "Go", "java": "Java", "python": "Django", "typescript": "Node.js"}
 
 
-def _read_page(language: Language) -> str:
-    return (ROOT / "docs/languages" / f"{language.name}.md").read_text()
+def read_file(path: str) -> str:
+    return (ROOT / path).read_text() if (ROOT / path).exists() else ""
+
+
+def read_page(language: Language, read: Callable[[str], str] = read_file) -> str:
+    """Returns the page with its sample. `read` returns an empty text for a missing file."""
+    parts = [read(f"docs/languages/{language.name}.md")]
+    if sample := OWN_SAMPLES.get(language.name):
+        parts.append(read(f"samples/{sample}/README.md"))
+    else:
+        receivers = read("samples/webhook-receivers/README.md")
+        for heading in ("Run the relay", SECTIONS[language.name]):
+            parts.append(receivers.partition(f"\n## {heading}\n")[2].partition("\n## ")[0])
+    return "\n".join(filter(None, parts))
 
 
 def _list_lines(code: str) -> list[str]:
@@ -32,7 +48,7 @@ def _list_lines(code: str) -> list[str]:
 
 def check_readme(language: Language) -> None:
     """The README links to the page, and shows only lines of its short first example."""
-    tag, _, code = BLOCK.findall(_read_page(language).partition("\n## Append")[2])[0]
+    tag, _, code = BLOCK.findall(read_page(language).partition("\n## Append")[2])[0]
     example = _list_lines(code)
     if len(example) > MAX_APPEND_LINES:
         raise Failure(f"the example has {len(example)} lines; the limit is {MAX_APPEND_LINES}")
@@ -115,7 +131,7 @@ def check_page(
     project = servers.make_folder()
     store = servers.create("postgres")
     del store.source["partitions"]
-    _write_blocks(report, language, project, page or _read_page(language))
+    _write_blocks(report, language, project, page or read_page(language))
     port = find_free_port()
     variables = {
         "PACKAGE": str(shutil.copy(package, project) if package else language.pack(project)),

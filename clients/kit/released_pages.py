@@ -1,15 +1,15 @@
 """Runs the programs of the last releases' manuals against today's package."""
 
-import re
 import time
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 from . import brokers
-from .consumers import PAGES, PROGRAMS, VARIABLES, _describe_consumer
+from .consumers import BROKERS, PAGES, _describe_consumer, build_programs, list_programs
 from .failing_commits import fail_commits
 from .language import Language
-from .pages import BLOCK, check_page
+from .pages import BLOCK, check_page, read_page
 from .processes import ROOT, WAIT_SECONDS, Child, Failure, find_free_port, run, start
 from .report import Report, expect
 from .stores import Servers
@@ -20,6 +20,10 @@ RELEASES = 2
 INSTALLATION = ("file=install.sh", "file=dependency.xml")
 # The consumers of 0.1.2 give an event up after five attempts.
 FAILURES = 2
+# Up to 0.1.2, the consumers for brokers were blocks of these pages instead of samples.
+_OLD_NAMES = {name: f"sinks/{name}" for name in brokers.NAMES}
+_OLD_NAMES |= {"sqs": "sinks/aws", "feed": "receive", "handle": "sinks/consumers"}
+OLD_PAGES = {block: f"docs/{name}.md" for block, name in _OLD_NAMES.items()}
 
 
 def _list_commits() -> list[str]:
@@ -36,21 +40,6 @@ def _read_file(commit: str, path: str) -> str:
 def _update_installation(page: str, today: str) -> str:
     blocks = {one[2]: one[0] for one in BLOCK.finditer(today) if one[2] in INSTALLATION}
     return BLOCK.sub(lambda one: blocks.get(one[2], one[0]), page)
-
-
-def _build_consumers(commit: str, language: Language, program: str, folder: Path) -> None:
-    tag, name, read_variable = PROGRAMS[language.name]
-    lines = []
-    for line in program.splitlines():
-        lines.append(line)
-        if transport := line.partition(" block: ")[2]:
-            blocks = BLOCK.findall(_read_file(commit, f"docs/{PAGES[transport]}"))
-            [code] = [code for one, mark, code in blocks if (one, mark) == (tag, "consumer")]
-            for text, variable in VARIABLES.items():
-                code = code.replace(f'"{text}"', read_variable.format(variable))
-            lines += [line[: -len(line.lstrip())] + one for one in code.splitlines()]
-    (folder / name).write_text("\n".join(lines))
-    run(**language.describe("consumers", folder))
 
 
 def _has_ended(consumer: Child) -> bool:
@@ -96,27 +85,28 @@ def _check_consumer(language: Language, servers: Servers, folder: Path, transpor
 
 
 def check_released_pages(report: Report, language: Language, servers: Servers) -> None:
-    path = f"docs/languages/{language.name}.md"
     for commit in _list_commits():
         prefix = f"{language.name}/release {commit[:7]}"
-        if not (page := _read_file(commit, path)):
+        read = partial(_read_file, commit)
+        if not (page := read_page(language, read)):
             continue
         if report.wants(name := f"{prefix}/page"):
             with report.case(name):
-                page = _update_installation(page, (ROOT / path).read_text())
+                page = _update_installation(page, read_page(language))
                 check_page(report, language, servers, page=page)
         if not language.consumers:
             continue
-        program = _read_file(commit, f"clients/consumers/{PROGRAMS[language.name][1]}")
-        shown = re.findall(r" block: (?!handle)(\w+)", program)
+        pages = PAGES if read("samples/consumers/README.md") else OLD_PAGES
+        programs = list_programs(language, read, pages)
+        shown = [one for program in programs for one in program.transports if one not in BROKERS]
         names = {f"{prefix}/{one} consumer": one for one in shown}
         if not (wanted := list(filter(report.wants, names))):
             continue
         with report.guard(prefix):
-            _build_consumers(commit, language, program, folder := servers.make_folder())
+            folders = build_programs(language, servers, programs, {names[one] for one in wanted})
             for name in wanted:
                 if names[name] != "feed" and (reason := brokers.explain_absence(names[name])):
                     report.skip(name, reason)
                     continue
                 with report.case(name):
-                    _check_consumer(language, servers, folder, names[name])
+                    _check_consumer(language, servers, folders[names[name]], names[name])

@@ -1,4 +1,5 @@
-# Builds the package of docs/languages/rust.md against the files of `cargo package`, and runs it.
+# Builds the package of docs/languages/rust.md and samples/axum against the files of
+# `cargo package`, and runs it.
 tar -xf "$PACKAGE"
 sed -i 's/git = "[^"]*"/version = "*"/' Cargo.toml
 cat >> Cargo.toml <<'END'

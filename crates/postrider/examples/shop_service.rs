@@ -1,6 +1,6 @@
 //! An HTTP service that saves each order with its event, and delivers the events itself.
 //!
-//! Invariant: everything below this head is the program of docs/recipes/rust-service.md.
+//! Invariant: everything below this head is the program of samples/rust-service/README.md.
 
 use std::sync::Arc;
 

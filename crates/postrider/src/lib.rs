@@ -172,15 +172,11 @@ pub use relay::{Relay, Subscription, SystemClock};
 
 /// The guides' code blocks are compiled and run as tests.
 #[cfg(all(doctest, feature = "relay", feature = "sqlite", feature = "jsonl"))]
-#[doc = include_str!("../../../docs/rust/unit-of-work.md")]
+#[doc = include_str!("../../../samples/rust-unit-of-work/README.md")]
 mod unit_of_work_guide {}
 
-#[cfg(all(doctest, feature = "sqlite"))]
-#[doc = include_str!("../../../docs/later.md")]
-mod later_guide {}
-
 #[cfg(all(doctest, feature = "feed-client"))]
-#[doc = include_str!("../../../docs/rust/feed-client.md")]
+#[doc = include_str!("../../../samples/rust-feed-client/README.md")]
 mod feed_client_guide {}
 
 #[cfg(all(doctest, feature = "sqlserver"))]

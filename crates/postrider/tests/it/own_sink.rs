@@ -1,4 +1,4 @@
-//! The sink and the harness of docs/rust/write-a-sink.md, compiled and run.
+//! The sink and the harness of samples/rust-sink/README.md, compiled and run.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -102,7 +102,7 @@ fn the_example_delivers_its_event() {
 
 #[test]
 fn the_page_shows_this_code() {
-    let page = include_str!("../../../../docs/rust/write-a-sink.md");
+    let page = include_str!("../../../../samples/rust-sink/README.md");
     // The sink, then its harness.
     for number in [1, 2] {
         let block = page.split("```rust\n").nth(number).and_then(|rest| rest.split("```").next());

@@ -8,7 +8,7 @@ use postrider_servers::recipe::Recipe;
 
 use crate::examples::example_command;
 
-const PAGE: &str = include_str!("../../../../docs/recipes/rust-service.md");
+const PAGE: &str = include_str!("../../../../samples/rust-service/README.md");
 
 /// Returns the page's text between two marks.
 fn find_between(start: &str, end: &str) -> &'static str {
@@ -19,6 +19,15 @@ fn find_between(start: &str, end: &str) -> &'static str {
 fn the_pages_program_is_the_example() {
     let (_, program) = include_str!("../../examples/shop_service.rs").split_once("\n\n").unwrap();
     assert_eq!(find_between("<<'RUST'\n", "RUST\n"), program);
+}
+
+#[test]
+fn the_manual_shows_only_lines_of_the_example() {
+    let manual = include_str!("../../../../docs/languages/embed.md");
+    let (_, rest) = manual.split_once("```rs\n").unwrap();
+    for line in rest.split_once("```").unwrap().0.lines() {
+        assert!(PAGE.contains(line), "{line}");
+    }
 }
 
 #[test]
@@ -49,7 +58,7 @@ fn the_pages_manifest_has_the_examples_versions_and_features() {
 fn the_service_sends_events_only_for_the_orders_that_it_saved() {
     let example = example_command("shop_service", &tempfile::tempdir().unwrap());
     let address = postrider_servers::reserve_address().unwrap();
-    Recipe::new("docs/recipes/rust-service.md")
+    Recipe::new("samples/rust-service/README.md")
         .definition("cargo() { [ \"$1\" = build ] || exec \"$EXAMPLE\"; }")
         .variable("EXAMPLE", example.get_program())
         .variable("CHECKOUT", pages::locate(""))

@@ -170,5 +170,5 @@ fn the_guide_shows_the_example_and_it_has_under_forty_lines() {
     let example = include_str!("../../examples/two_routes.rs");
     assert!(example.lines().count() < 40);
     let (_, program) = example.split_once("\n\n").unwrap();
-    assert!(include_str!("../../../../docs/rust/routes.md").contains(program));
+    assert!(include_str!("../../../../samples/rust-routes/README.md").contains(program));
 }

@@ -1,4 +1,9 @@
-//! The rows that one attempt at an event writes. docs/receive.md explains the marks.
+//! The rows that one attempt at an event writes. docs/appendix/drivers.md says what users see.
+//!
+//! An attempt writes two marks with the id, and deletes them once the handler has returned. One
+//! says that the event is unfinished, and the other shows whether this attempt was rolled back.
+//! With them, a new event takes five statements. Under PostgreSQL's SERIALIZABLE it takes seven, so
+//! that deleting the marks takes no predicate locks, which would fail concurrent handlers.
 //!
 //! Invariant: an event is handled if the inbox has its id, and no mark says that it is unfinished.
 

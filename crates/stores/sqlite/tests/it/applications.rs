@@ -87,8 +87,9 @@ async fn only_a_test_database_is_reset_and_its_consumers_miss_no_later_event() {
 
 #[test]
 fn the_statements_of_the_page_run() {
-    let page = include_str!("../../../../../docs/stores/application-sql.md");
-    let block = page.split("```").nth(1).unwrap().trim_start_matches("sql");
+    let page = include_str!("../../../../../docs/appendix/drivers.md");
+    let block = page.split("```").find(|block| block.contains("INTO postrider_inbox")).unwrap();
+    let block = block.trim_start_matches("sql");
     let connection = Connection::open_in_memory().unwrap();
     connection.execute_batch(&postrider_store_sqlite::schema_sql()).unwrap();
     let (work, reset) = block.split_once("SELECT result FROM postrider_appended;").unwrap();
