@@ -1,27 +1,8 @@
-import com.azure.core.amqp.AmqpRetryOptions;
-import com.azure.messaging.servicebus.ServiceBusClientBuilder;
-import com.azure.messaging.servicebus.ServiceBusReceiverClient;
-import com.azure.messaging.servicebus.models.DeadLetterOptions;
-import java.lang.System.Logger.Level;
 import java.sql.SQLException;
-import java.time.Duration;
 import java.util.HashMap;
-import java.util.List;
 import java.util.Map;
-import java.util.concurrent.Executors;
-import java.util.concurrent.TimeUnit;
-import java.util.concurrent.atomic.AtomicInteger;
-import java.util.function.Supplier;
-import org.apache.kafka.clients.consumer.CommitFailedException;
 import org.apache.kafka.clients.consumer.ConsumerRecord;
-import org.apache.kafka.clients.consumer.KafkaConsumer;
-import org.apache.kafka.clients.consumer.OffsetAndMetadata;
-import org.apache.kafka.clients.producer.KafkaProducer;
-import org.apache.kafka.clients.producer.ProducerRecord;
-import org.apache.kafka.common.TopicPartition;
-import org.apache.kafka.common.errors.RebalanceInProgressException;
 import org.apache.kafka.common.serialization.ByteArrayDeserializer;
-import org.apache.kafka.common.serialization.ByteArraySerializer;
 import org.postgresql.ds.PGPoolingDataSource;
 import org.springframework.context.annotation.AnnotationConfigApplicationContext;
 import org.springframework.context.annotation.Bean;
@@ -60,19 +41,13 @@ final class Consumer {
     System.out.println("the loop has ended");
   }
 
-  // block: handle
-
   void read(String transport) throws Exception {
     if (transport.equals("feed")) {
       // block: feed
-    } else if (transport.equals("kafka")) {
-      // block: kafka
-    } else if (transport.equals("spring")) {
+    } else {
       var context = new AnnotationConfigApplicationContext();
       context.registerBean(Listener.class, () -> new Listener());
       context.refresh();
-    } else {
-      // block: servicebus
     }
   }
 

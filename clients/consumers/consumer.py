@@ -1,15 +1,7 @@
-"""The application around the pages' consumers. Each block goes below its name."""
+"""The application around the page's reader of the feed. The block goes below its name."""
 
 # ruff: noqa: F401
-import asyncio
-import concurrent.futures
-import logging
 import os
-import signal
-import site
-import sys
-import threading
-from contextlib import closing
 
 import postrider
 import psycopg
@@ -29,40 +21,6 @@ def read_feed() -> None:
     # block: feed
 
 
-def read_kafka() -> None:
-    from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
-    # block: kafka
-
-
-def read_servicebus() -> None:
-    from azure.servicebus import NEXT_AVAILABLE_SESSION, ServiceBusClient
-    from azure.servicebus.exceptions import OperationTimeoutError
-    # block: servicebus
-
-
-def read_nats() -> None:
-    import nats
-    # block: nats
-
-
-def read_rabbitmq() -> None:
-    import pika
-    # block: rabbitmq
-
-
-def read_redis() -> None:
-    import redis
-    # block: redis
-
-
-def read_sqs() -> None:
-    site.addsitedir(f"{os.environ['CACHE']}/../consumers/python")
-    import boto3
-    # block: sqs
-
-
-# block: handle
-
 with pool:
     pool.wait()
-    globals()[f"read_{os.environ['TRANSPORT']}"]()
+    read_feed()

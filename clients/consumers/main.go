@@ -1,19 +1,11 @@
-// The application around the pages' consumers. Each block goes below its name.
+// The application around the page's reader of the feed. The block goes below its name.
 package main
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"log"
 	"os"
-	"os/signal"
-	"strings"
-	"syscall"
-	"time"
 
-	"github.com/Azure/azure-sdk-for-go/sdk/messaging/azservicebus"
-	"github.com/confluentinc/confluent-kafka-go/v2/kafka"
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 
@@ -35,13 +27,5 @@ func ship(ctx context.Context, tx pgx.Tx, event postrider.Message) error {
 func main() {
 	ctx := context.Background()
 	inbox := postrider.NewPgx(must(pgxpool.New(ctx, ""))).Inbox("shipping")
-	// block: handle
-	switch os.Getenv("TRANSPORT") {
-	case "feed":
-		// block: feed
-	case "kafka":
-		// block: kafka
-	default:
-		// block: servicebus
-	}
+	// block: feed
 }

@@ -2,7 +2,7 @@
 
 `create` and `read` act on the destination. `prepare` creates it with a place for dead letters, and
 sends a message without headers. `resend` reads that place, and sends each event there again as
-docs/sinks/consumers.md says.
+samples/consumers/README.md says.
 
 It runs in the tests' Python environment, which has each broker's own client. A message that it
 reads has the arguments of a package's decoder.

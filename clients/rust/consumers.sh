@@ -1,4 +1,4 @@
-# Builds consumer.rs, into which the kit has put the pages' blocks.
+# Builds the kit's copy of samples/consumers/consumer.rs.
 # shellcheck shell=bash
 cat > Cargo.toml <<END
 [package]

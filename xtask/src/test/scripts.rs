@@ -23,12 +23,13 @@ const TEST_FOLDERS: [&str; 4] = ["consumers", "harness", "test", "tests"];
 const UNCHECKED: [&str; 11] =
     ["bat", "c", "cmd", "cpp", "cs", "go", "lua", "php", "pl", "ps1", "rb"];
 
-/// Go and C# are checked as projects. Those of `consumers` are compiled with the pages' blocks.
-const PROJECTS: [(&str, &str); 4] = [
+/// Go and C# are checked as projects. Those of `consumers` are compiled by their tests.
+const PROJECTS: [(&str, &str); 5] = [
     ("cs", "clients/csharp/"),
     ("cs", "clients/consumers/"),
     ("go", "clients/go/"),
     ("go", "clients/consumers/"),
+    ("go", "samples/consumers/"),
 ];
 
 const PYTHON: &[&str] = &["py", "python", "python3"];

@@ -12,7 +12,10 @@ use serde_json::Value;
 use crate::harness::{Home, RunningProcess, eventually, parse_address, send_http, send_http_with};
 
 const TOKEN: &str = "0123456789abcdef0123456789abcdef";
-const GUIDE: &str = include_str!("../../../../docs/sinks/http-feed.md");
+const GO_READER: &str = include_str!("../../../../samples/consumers/feed/reader.go");
+const JAVASCRIPT_READER: &str = include_str!("../../../../samples/consumers/feed/reader.cjs");
+const PYTHON_READER: &str = include_str!("../../../../samples/consumers/feed/reader.py");
+const SHELL_READER: &str = include_str!("../../../../samples/consumers/feed/reader.sh");
 
 fn configure(home: &Home, more: &str) {
     let config = format!(
@@ -84,21 +87,16 @@ fn the_clients_of_pypi_read_every_event_in_order_across_a_raise() {
     }
 }
 
-fn write_program(home: &Home, language: &str, file: &str) {
-    let block = GUIDE.split(&format!("```{language}\n")).nth(1).expect("a block");
-    home.write(file, block.split("```").next().expect("its end"));
-}
-
 /// Runs a program of the guide twice. The second run must continue where the first one stopped,
 /// although the events that its filter hid were pruned meanwhile.
-fn run_guide(language: &str, file: &str, build: Option<&str>, line: &str) {
+fn run_guide(program: &str, file: &str, build: Option<&str>, line: &str) {
     let home = Home::with_outbox();
     configure(&home, "key_prefixes = 'key-'\n");
     let config = home.read_lines("postrider.toml");
     let config = config.replace("[serve]\n", "[serve]\nheartbeat_interval = '1s'\n");
     home.write("postrider.toml", config);
     let (_server, address) = start(&home, "serve");
-    write_program(&home, language, file);
+    home.write(file, program);
     if let Some(build) = build {
         assert!(prepare_reader(&home, address, build).status().expect("bash starts").success());
     }
@@ -164,7 +162,7 @@ fn the_guides_reader_in_javascript_reconnects_after_a_proxys_502() {
     let home = Home::with_outbox();
     configure(&home, "");
     let (_server, address) = start(&home, "serve");
-    write_program(&home, "js", "reader.cjs");
+    home.write("reader.cjs", JAVASCRIPT_READER);
     let expected = append(&home, 0..1);
     let reader = prepare_reader(&home, start_failing_proxy(address), "node reader.cjs");
     assert_eq!([RunningProcess::spawn(reader).wait_for_line("key-")], *expected);
@@ -173,26 +171,26 @@ fn the_guides_reader_in_javascript_reconnects_after_a_proxys_502() {
 #[test]
 #[ignore = "needs: node"]
 fn the_guides_reader_in_python_continues_where_it_stopped() {
-    run_guide("python", "reader.py", None, "$PYTHON reader.py");
+    run_guide(PYTHON_READER, "reader.py", None, "$PYTHON reader.py");
 }
 
 #[test]
 #[ignore = "needs: node"]
 fn the_guides_reader_in_javascript_continues_where_it_stopped() {
-    run_guide("js", "reader.cjs", None, "node reader.cjs");
+    run_guide(JAVASCRIPT_READER, "reader.cjs", None, "node reader.cjs");
 }
 
 #[test]
 #[ignore = "slow, needs: go, node"]
 fn the_guides_reader_in_go_continues_where_it_stopped() {
     let build = "env CGO_ENABLED=0 GOCACHE=\"$NODE_PATH/../go\" go build -o reader reader.go";
-    run_guide("go", "reader.go", Some(build), "./reader");
+    run_guide(GO_READER, "reader.go", Some(build), "./reader");
 }
 
 #[test]
 #[ignore = "needs: node"]
 fn the_guides_reader_in_the_shell_continues_where_it_stopped() {
-    run_guide("bash", "reader.sh", None, "bash reader.sh");
+    run_guide(SHELL_READER, "reader.sh", None, "bash reader.sh");
 }
 
 #[test]

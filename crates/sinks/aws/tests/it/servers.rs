@@ -64,9 +64,8 @@ async fn check_own_behaviours(Backend { server, create, open, .. }: &Backend) {
 }
 
 fn run_guide_consumer(server: &AwsServer, queue: &str) -> String {
-    let guide = include_str!("../../../../../docs/sinks/aws.md");
-    let script = guide.split("```").find_map(|block| block.strip_prefix("python"));
-    let script = script.expect("a consumer").replace("WaitTimeSeconds=20", "WaitTimeSeconds=0");
+    let script = include_str!("../../../../../samples/consumers/print/from_sqs.py");
+    let script = script.replace("WaitTimeSeconds=20", "WaitTimeSeconds=0");
     let output = Command::new(locate_moto().0.join("bin/python3"))
         .args(["-c", &script, &format_queue_url(server.address().port(), queue)])
         .env_clear()

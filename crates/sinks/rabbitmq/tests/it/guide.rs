@@ -1,4 +1,4 @@
-//! Runs the guide's Python consumer, as it is printed there, against the real sink and server.
+//! Runs the Python consumer of `samples/consumers/print` against the real sink and server.
 //!
 //! Invariant: the consumer uses the usual client library, unchanged.
 
@@ -16,7 +16,7 @@ use postrider_servers::python;
 
 use crate::{Broker, confirm, sink};
 
-const GUIDE: &str = include_str!("../../../../../docs/sinks/rabbitmq.md");
+const PROGRAM: &str = include_str!("../../../../../samples/consumers/print/from_rabbitmq.py");
 
 pub(crate) struct ChildGuard(pub(crate) Child);
 
@@ -28,19 +28,12 @@ impl Drop for ChildGuard {
     }
 }
 
-/// The first program behind a heading.
-pub(crate) fn python_program(heading: &str) -> &'static str {
-    let (_, rest) = GUIDE.split_once(&format!("\n{heading}\n")).expect("the guide has the heading");
-    let (_, rest) = rest.split_once("```python\n").expect("the guide has a Python program");
-    rest.split_once("```").expect("its end").0
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn the_python_consumer_reads_what_was_sent_in_order() {
     let broker = Broker::create_bound().await;
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("consume.py");
-    std::fs::write(&path, python_program("## A consumer")).expect("written");
+    std::fs::write(&path, PROGRAM).expect("written");
     let mut child = Command::new(python::find_program().expect("Python is installed"))
         .arg(&path)
         .args([broker.url.as_str(), broker.queue.as_str()])

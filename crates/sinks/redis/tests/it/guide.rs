@@ -1,4 +1,4 @@
-//! Runs the guide's Python consumer, as it is printed there, against the real sink and server.
+//! Runs the Python consumer of `samples/consumers/print` against the real sink and server.
 //!
 //! Invariant: the consumer uses the usual client library, unchanged.
 
@@ -14,7 +14,7 @@ use postrider_servers::python;
 
 use crate::{STREAM, config, confirm, sink, start_server};
 
-const GUIDE: &str = include_str!("../../../../../docs/sinks/redis.md");
+const PROGRAM: &str = include_str!("../../../../../samples/consumers/print/from_redis.py");
 
 struct ChildGuard(Child);
 
@@ -40,17 +40,12 @@ impl ChildGuard {
     }
 }
 
-fn python_program() -> &'static str {
-    let (_, rest) = GUIDE.split_once("```python\n").expect("the guide has a Python program");
-    rest.split_once("```").expect("its end").0
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn the_python_consumer_reads_what_was_sent_in_order_and_goes_on_after_its_end() {
     let server = start_server("").await;
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("consume.py");
-    std::fs::write(&path, python_program()).expect("written");
+    std::fs::write(&path, PROGRAM).expect("written");
     let sink = sink(&config(server.url()));
     let mut last = String::new();
     for round in 0..2 {

@@ -1,4 +1,4 @@
-//! Runs the Python receiver from `docs/sinks/webhook.md` against the real sink, with only Python's
+//! Runs the Python receiver of `samples/consumers/print` against the real sink, with only Python's
 //! standard library.
 
 use std::io::{BufRead, BufReader};
@@ -10,7 +10,7 @@ use postrider_sink_webhook::Webhook;
 
 use crate::{KEY, OTHER_KEY, RealClock, config, confirm, fail, record};
 
-const GUIDE: &str = include_str!("../../../../../docs/sinks/webhook.md");
+const PROGRAM: &str = include_str!("../../../../../samples/consumers/print/from_webhook.py");
 
 struct ChildGuard(Child);
 
@@ -22,17 +22,12 @@ impl Drop for ChildGuard {
     }
 }
 
-fn python_program() -> &'static str {
-    let (_, rest) = GUIDE.split_once("```python\n").expect("the guide has a Python program");
-    rest.split_once("```").expect("its end").0
-}
-
 #[tokio::test]
 #[ignore = "needs: python"]
 async fn the_python_consumer_takes_signed_events_once_and_refuses_others() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("receive.py");
-    std::fs::write(&path, python_program()).expect("written");
+    std::fs::write(&path, PROGRAM).expect("written");
     let mut child = Command::new("python3")
         .arg(&path)
         .arg("0")

@@ -1,4 +1,4 @@
-//! Runs the guide's Python consumer, as it is printed there, against the real sink and server.
+//! Runs the Python consumer of `samples/consumers/print` against the real sink and server.
 //!
 //! Invariant: the consumer uses the usual client library, unchanged.
 
@@ -39,7 +39,10 @@ async def main(address, stream):
 
 asyncio.run(main(*sys.argv[1:3]))
 "#;
-use crate::guide::{ChildGuard, encoding, python_program, read_and_compare};
+use crate::guide::{ChildGuard, encoding, read_and_compare};
+
+const PROGRAM: &str =
+    include_str!("../../../../../../samples/consumers/print/from_rabbitmq_stream.py");
 
 /// As the client of AMQP 0-9-1 names what stands in a message of AMQP 1.0.
 const NAMES: AttributeNames = AttributeNames {
@@ -62,7 +65,7 @@ async fn the_python_reader_reads_the_stream_from_its_beginning() {
     confirm(&sink, &sent[..2]).await;
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("read.py");
-    std::fs::write(&path, python_program("### A reader")).expect("written");
+    std::fs::write(&path, PROGRAM).expect("written");
     let mut child = Command::new(python::find_program().expect("Python is installed"))
         .arg(&path)
         .args([broker.amqp.as_str(), broker.stream.as_str()])
