@@ -1,4 +1,4 @@
-"""The lines of docs/sinks/existing-consumers.md, and the creation of topics."""
+"""The lines of docs/migrate/frameworks.md, and the creation of topics."""
 
 import json
 import os
@@ -56,7 +56,7 @@ DOTNET: dict[str, Json] = {
 
 
 def read_lines(heading: str) -> str:
-    page = (ROOT / "docs/sinks/existing-consumers.md").read_text()
+    page = (ROOT / "docs/migrate/frameworks.md").read_text()
     return page.split(f"# {heading}\n")[1].split("```toml\n")[1].split("```")[0]
 
 

@@ -4,6 +4,22 @@
 //! Invariant: the broker stores a prefix of a run, and the key sends nothing else until each of the
 //! run's events has its delivery report (proof: `docs/design/kafka-pipelining.md`).
 //!
+//! A run is stored out of order only if the broker does not check the sequence numbers, or if the
+//! client drops a record and renumbers the rest. These are the dangers, and what prevents each:
+//! - A broker that only imitates Kafka may not check the numbers. The sink sends runs only if the
+//!   cluster id has Apache Kafka's form.
+//! - A broker accepts any number from a producer that it does not know. The sink sends a run's
+//!   first event alone, so the broker knows the producer before the rest arrives.
+//! - A broker forgets a producer whose records have old timestamps. The sink sends no runs if its
+//!   setting `record_time = "appended"` gives records the time of their append to the outbox.
+//! - The client renumbers records after a refusal. The client's setting `enable.gapless.guarantee`
+//!   stops the producer instead.
+//! - The client drops a record that runs out of time or retries. The gapless producer has no
+//!   time-out and no limit on retries.
+//! - The client renumbers a request that follows a failed request. Only one request is in flight on
+//!   each connection.
+//! - The client's queue rejects a record. The sink queues nothing behind that record.
+//!
 //! When you update librdkafka, check that proof against the functions that can drop or renumber a
 //! record. In 2.12.1 they are, without the prefix `rd_kafka_`: `handle_Produce_error`,
 //! `handle_idempotent_Produce_error`, `toppar_producer_serve`, `retry_msgq`, `toppar_enq_msg` and

@@ -1,9 +1,9 @@
-//! Checks that the example line in `docs/sinks/jsonl.md` has exactly the members that the sink
+//! Checks that the example line in `docs/sinks/index.md` has exactly the members that the sink
 //! writes.
 
 use crate::Line;
 
-const GUIDE: &str = include_str!("../../../../../docs/sinks/jsonl.md");
+const GUIDE: &str = include_str!("../../../../../docs/sinks/index.md");
 
 #[test]
 fn the_example_line_of_the_guide_has_exactly_the_members_of_a_line() {
