@@ -1,5 +1,5 @@
 //! Merges the snapshot of a table without an index to page by into the stream
-//! (docs/design/postgres-changes.md).
+//! (docs/design/postgres-changes.md explains the snapshot of other tables).
 //!
 //! Invariant: the table's changes that the scan sees come before its begin, and all others after
 //! it. A change that may concern one of its rows comes after all of them. No change is left out.
