@@ -3,6 +3,7 @@
 import os
 import re
 import shutil
+from collections.abc import Callable
 from contextlib import closing
 from functools import partial
 from http.client import HTTPConnection
@@ -18,11 +19,27 @@ from .webhooks import KEY, Request, catch_requests
 
 BLOCK = re.compile(r"^```(\w*) ?([^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 README = ROOT / "README.md"
+README_LANGUAGE = "python"
 MAX_APPEND_LINES = 10
+# A language's page continues in a sample of its own, or in its section of the shared receivers.
+OWN_SAMPLES = {"fastapi": "fastapi", "nestjs": "nestjs", "rust": "axum"}
+SECTIONS = {"csharp": "C#", "go": "Go", "java": "Java", "python": "Django", "typescript": "Node.js"}
 
 
-def _read_page(language: Language) -> str:
-    return (ROOT / "docs/languages" / f"{language.name}.md").read_text()
+def read_file(path: str) -> str:
+    return (ROOT / path).read_text() if (ROOT / path).exists() else ""
+
+
+def read_page(language: Language, read: Callable[[str], str] = read_file) -> str:
+    """Returns the page with its sample. `read` returns an empty text for a missing file."""
+    parts = [read(f"docs/languages/{language.name}.md")]
+    if sample := OWN_SAMPLES.get(language.name):
+        parts.append(read(f"samples/{sample}/README.md"))
+    else:
+        receivers = read("samples/webhook-receivers/README.md")
+        for heading in ("Run the relay", SECTIONS[language.name]):
+            parts.append(receivers.partition(f"\n## {heading}\n")[2].partition("\n## ")[0])
+    return "\n".join(filter(None, parts))
 
 
 def _list_lines(code: str) -> list[str]:
@@ -30,14 +47,17 @@ def _list_lines(code: str) -> list[str]:
 
 
 def check_readme(language: Language) -> None:
-    """The README shows only lines of the page's first example, which is short."""
-    tag, _, code = BLOCK.findall(_read_page(language).partition("\n## Append")[2])[0]
+    """The README links to the page, and shows only lines of its short first example."""
+    tag, _, code = BLOCK.findall(read_page(language).partition("\n## Append")[2])[0]
     example = _list_lines(code)
     if len(example) > MAX_APPEND_LINES:
         raise Failure(f"the example has {len(example)} lines; the limit is {MAX_APPEND_LINES}")
-    blocks = BLOCK.findall(README.read_text())
+    readme = README.read_text()
+    if f"](docs/languages/{language.name}.md)" not in readme:
+        raise Failure(f"README.md has no link to the page of {language.name}")
+    blocks = BLOCK.findall(readme)
     shown = [line for one, _, code in blocks if one == tag for line in _list_lines(code)]
-    if not shown:
+    if not shown and language.name == README_LANGUAGE:
         raise Failure(f"README.md has no block of {tag}")
     expect("lines of README.md that the page lacks", [s for s in shown if s not in example], [])
 
@@ -111,7 +131,7 @@ def check_page(
     project = servers.make_folder()
     store = servers.create("postgres")
     del store.source["partitions"]
-    _write_blocks(report, language, project, page or _read_page(language))
+    _write_blocks(report, language, project, page or read_page(language))
     port = find_free_port()
     variables = {
         "PACKAGE": str(shutil.copy(package, project) if package else language.pack(project)),
