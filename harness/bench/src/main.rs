@@ -70,8 +70,8 @@ enum Bench {
     /// Draining beside a million events for later, and through a filter that passes 1 %; on SQLite,
     /// PostgreSQL and MySQL.
     Routing,
-    /// Latency at 2, 50 and 1,000 events a second, and the database's cost, against a loop that polls
-    /// every 20 ms; on PostgreSQL, MySQL and SQLite.
+    /// Latency at 2, 50 and 1,000 events a second, and the database's cost, against a loop that
+    /// polls every 20 ms; on PostgreSQL, MySQL and SQLite.
     Latency(latency::Args),
     /// Deleting 200,000 expired events with the default settings, and the p99 of appends meanwhile,
     /// against a relay that has nothing to delete; on PostgreSQL, MySQL and SQLite.

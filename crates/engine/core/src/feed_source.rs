@@ -306,6 +306,10 @@ impl<F: Feed + ?Sized + 'static> Reader for FeedReader<F> {
     }
 
     fn confirmed(&mut self, _position: &Position) {}
+
+    fn needs_confirmations(&self) -> bool {
+        false
+    }
 }
 
 /// Waits until the feed signals a change or `wait` has passed, whichever comes first.

@@ -139,6 +139,13 @@ pub trait Reader: Send {
     /// to the task that reports to the server.
     fn confirmed(&mut self, position: &Position);
 
+    /// Returns whether [`confirmed`](Self::confirmed) does anything. If not, a relay does not
+    /// cancel `next` to call it, which would cost another read. Not public API.
+    #[doc(hidden)]
+    fn needs_confirmations(&self) -> bool {
+        true
+    }
+
     /// Returns whether the reader will return nothing more until the position of its last batch is
     /// checkpointed. A consumer then writes that checkpoint as soon as it can.
     fn is_at_barrier(&self) -> bool {

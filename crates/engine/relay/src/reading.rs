@@ -153,6 +153,7 @@ impl ReaderTask {
         large_slot: &Mutex<()>,
         reserved: &mut Option<Loan>,
     ) -> Option<Result<ReadOutcome>> {
+        let needs_confirmations = open.reader.needs_confirmations();
         loop {
             let next = async {
                 drop(large_slot.lock().await);
@@ -161,7 +162,7 @@ impl ReaderTask {
             tokio::select! {
                 biased;
                 () = &mut open.recall => return None,
-                Ok(()) = confirmed.changed() => {
+                Ok(()) = confirmed.changed(), if needs_confirmations => {
                     open.reader.confirmed(&confirmed.borrow_and_update());
                 }
                 // The read itself may have shown the source that its records are outdated, so check
