@@ -119,7 +119,7 @@ impl Database {
             Self::MySql(database) => database.sql("SHOW GLOBAL STATUS LIKE 'Questions'")?,
             Self::Sqlite(_) => return Ok(f64::NAN),
         };
-        let count = answer.split_whitespace().last().and_then(|word| word.parse().ok());
+        let count = answer.trim().rsplit(['|', '\n']).next().and_then(|cell| cell.parse().ok());
         count.with_context(|| format!("read the number of statements in {answer:?}"))
     }
 
