@@ -127,7 +127,7 @@ impl PostgresWal {
         // The slot is read before the checkpoints, because it follows them. In the other order, a
         // consumer that advances meanwhile would seem to be behind the slot.
         let state = read_slot_state(connections, slot).await?;
-        let rows = connections.query("check the log", SLOT_LAG, &params).await?;
+        let rows = connections.query_often("check the log", SLOT_LAG, &params).await?;
         let row = only_row(&rows)?;
         let head = Lsn::parse(row.cell(0)?)?;
         let read_lsn = |number| row.cell::<Option<&str>>(number)?.map(Lsn::parse).transpose();

@@ -174,12 +174,13 @@ impl PostgresStore {
         let mut problems = Vec::new();
         if self.has_all_features().await? {
             let action = "check the table feeds";
-            fed = only_row(&self.query(action, FED_TABLES, &[]).await?)?.cell(0)?;
-            problems = self.query(action, TABLE_PROBLEMS, &[]).await?;
+            fed = only_row(&self.query_often(action, FED_TABLES, &[]).await?)?.cell(0)?;
+            problems = self.query_often(action, TABLE_PROBLEMS, &[]).await?;
         }
-        problems.extend(self.query("check the outbox's numbers", NUMBER_PROBLEMS, &[]).await?);
+        problems
+            .extend(self.query_often("check the outbox's numbers", NUMBER_PROBLEMS, &[]).await?);
         let params: [Param<'_>; 1] = [(&fed, Type::OID_ARRAY)];
-        for row in self.query("check the key locks", NON_WRITER_LOCKS, &params).await? {
+        for row in self.query_often("check the key locks", NON_WRITER_LOCKS, &params).await? {
             found.push(codes::POSTGRES_KEY_LOCKS.notice(row.cell::<&str>(0)?));
         }
         for row in problems {
@@ -188,7 +189,7 @@ impl PostgresStore {
             let Notice { code, text } = read_notice(&row, |level| level == Level::Problem)?;
             found.push(Notice { code: code.or(usual), text });
         }
-        for row in self.query("check the privileges of PUBLIC", OPEN_TO_ALL, &[]).await? {
+        for row in self.query_often("check the privileges of PUBLIC", OPEN_TO_ALL, &[]).await? {
             found.push(codes::POSTGRES_PUBLIC.notice(row.cell::<&str>(0)?));
         }
         found.extend(self.find_overdue_pruning().await?);

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use async_trait::async_trait;
-use postrider_core::store::{LeaseKey, moved_back_error, still_active_error, to_i64, to_timestamp};
+use postrider_core::store::{moved_back_error, still_active_error, to_i64, to_timestamp};
 use postrider_core::{
     Advance, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Error, HeldLease,
     PartitionId, Position, Result, Successor, Tally,
@@ -17,7 +17,7 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use crate::PostgresStore;
-use crate::leases::{bind_lease, check_fence, fence};
+use crate::leases::fence;
 use crate::positions::FeedPosition;
 
 const READ: &str = "SELECT position, published,
@@ -322,7 +322,6 @@ impl Checkpoints for PostgresStore {
         filtered: u64,
     ) -> Result<()> {
         let position = FeedPosition::decode(to)?;
-        let key = LeaseKey::from_lease(lease);
         let params: [Param<'_>; 6] = [
             (&consumer.as_str(), Type::TEXT),
             (&to.as_bytes(), Type::BYTEA),
@@ -331,13 +330,8 @@ impl Checkpoints for PostgresStore {
             (&to.to_ulid()?.is_plain_time(), Type::BOOL),
             (&to_i64(filtered), Type::INT8),
         ];
-        let params = bind_lease(&key, &params);
-        let sql = self.inner.names.fill(ADVANCE);
-        let pool = &self.inner.connections;
-        let rows = pool
-            .query_with("move the checkpoint", Some(lease), &sql, &params, Frequency::Often)
-            .await?;
-        check_fence(&rows, lease)?;
+        let action = "move the checkpoint";
+        let rows = self.query_under_with(action, lease, ADVANCE, &params, Frequency::Often).await?;
         if !only_row(&rows)?.cell::<bool>(1)? {
             return Err(Error::fenced(format!(
                 "position {to} is unknown to this database, which was restored from an older \

@@ -63,7 +63,7 @@ impl Database {
         sql: &str,
         params: &[Param<'_>],
     ) -> Result<Vec<Row>> {
-        self.0.query_with(action, sql, params, Frequency::Often).await
+        self.0.query_often(action, sql, params).await
     }
 
     /// Runs a statement that reads the outbox's rows, which may be those of an adopted table.
@@ -77,7 +77,8 @@ impl Database {
     }
 
     /// Runs a statement under a lease, with `params` from `$5` on. Fails with `Fenced` if the lease
-    /// is no longer held, or was granted before a failover or restore.
+    /// is no longer held, or was granted before a failover or restore. The statement stays
+    /// prepared, because the readers of the log write their checkpoints with it.
     pub async fn query_under(
         &self,
         action: &'static str,
@@ -85,7 +86,7 @@ impl Database {
         sql: &str,
         params: &[Param<'_>],
     ) -> Result<Vec<Row>> {
-        self.0.query_under(action, lease, sql, params).await
+        self.0.query_under_with(action, lease, sql, params, Frequency::Often).await
     }
 
     /// Refuses a schema that has only the outbox, and so lacks the tables of the log's readers. Not

@@ -50,6 +50,17 @@ impl PostgresStore {
         self.inner.connections.query_with(action, None, &sql, params, frequency).await
     }
 
+    /// Like [`Self::query`], and keeps the statement prepared. Its plan may then be old, so it must
+    /// not depend on the size of a table.
+    pub(crate) async fn query_often(
+        &self,
+        action: &'static str,
+        sql: &str,
+        params: &[Param<'_>],
+    ) -> Result<Vec<Row>> {
+        self.query_with(action, sql, params, Frequency::Often).await
+    }
+
     /// Like [`Self::query`], but the application's row security policies may filter the rows.
     pub(crate) async fn query_with_policies(
         &self,
@@ -71,11 +82,22 @@ impl PostgresStore {
         sql: &str,
         params: &[Param<'_>],
     ) -> Result<Vec<Row>> {
+        self.query_under_with(action, lease, sql, params, Frequency::Seldom).await
+    }
+
+    pub(crate) async fn query_under_with(
+        &self,
+        action: &'static str,
+        lease: &HeldLease,
+        sql: &str,
+        params: &[Param<'_>],
+        frequency: Frequency,
+    ) -> Result<Vec<Row>> {
         let key = LeaseKey::from_lease(lease);
         let params = bind_lease(&key, params);
         let sql = self.inner.names.fill(sql);
         let pool = &self.inner.connections;
-        let rows = pool.query_with(action, Some(lease), &sql, &params, Frequency::Seldom).await?;
+        let rows = pool.query_with(action, Some(lease), &sql, &params, frequency).await?;
         check_fence(&rows, lease).map(|()| rows)
     }
 

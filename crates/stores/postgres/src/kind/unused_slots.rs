@@ -32,7 +32,7 @@ const UNUSED_SLOTS: &str = "SELECT s.slot_name::text,
 pub async fn list_unused_slots(store: &PostgresStore, own: &[String]) -> Result<Vec<Notice>> {
     let sql = UNUSED_SLOTS.replace("{suffix}", SLOT_SUFFIX);
     let params: [Param<'_>; 1] = [(&own, Type::TEXT_ARRAY)];
-    let rows = store.query("look for unused slots", &sql, &params).await.unwrap_or_default();
+    let rows = store.query_often("look for unused slots", &sql, &params).await.unwrap_or_default();
     rows.iter().map(describe_slot).collect()
 }
 
