@@ -39,7 +39,6 @@ INVALID: list[Json] = [
     {"type": "T" * 256},
     {"headers": {"traceparent": "a\x7f"}},
     {"headers": TRACE | {"tracestate": "a" * 8193}},
-    {"headers": TRACE | {"TraceParent": "a"}},
 ]
 # Only the short way counts a key with dots. The division fails if the answer is not the wanted one.
 COUNTED_KEY = "left(concat(current_setting('postrider.keys_0', true)), 8)"
