@@ -162,11 +162,6 @@ fn check_and_init_name_each_difference_and_its_one_setting_ends_it() {
         (bus.to_owned(), plain, 2),
         ("kind = 'kafka'\nbrokers = 'h.invalid:9092'\ntls = false".to_owned(), plain, 2),
         (format!("{hook}\nca_file = 'private-ca.pem'"), "system_roots = true", 0),
-        (
-            "kind = 'rabbitmq'\nservers = ['amqp://localhost']\nexchange = ''".to_owned(),
-            "in_flight = 256",
-            0,
-        ),
         (format!("{file}\n[trace]\notlp = 'http://localhost:1/'"), "relation = \"child\"", 0),
         (format!("{file}\n[admin]\nlisten = '0.0.0.0:0'"), "public_metrics = true", 0),
     ] {
@@ -178,6 +173,16 @@ fn check_and_init_name_each_difference_and_its_one_setting_ends_it() {
             }
         }
     }
+}
+
+#[cfg(feature = "rabbitmq")]
+#[test]
+fn the_shortest_rabbitmq_sink_gets_no_note_about_an_earlier_release() {
+    let home = Home::new();
+    let sink = "[[sink]]\nkind = 'rabbitmq'\nservers = ['amqp://localhost']\nexchange = ''";
+    home.write(FILE, format!("{SOURCE}{sink}"));
+    let checked = home.postrider(&["config", "check"]).expect(0);
+    assert!(!checked.out.contains("config.difference"), "{}", checked.out);
 }
 
 #[test]

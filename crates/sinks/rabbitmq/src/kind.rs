@@ -18,13 +18,6 @@ use crate::encode::build_properties;
 use crate::publish::RabbitMq;
 use crate::stream::RabbitMqStreamConfig;
 
-const IN_FLIGHT: Difference = Difference {
-    beside: "servers",
-    key: "in_flight",
-    text: "in_flight: the default is 512 now; add in_flight = 256 for that of the first release, \
-           or in_flight = 512 to confirm",
-};
-
 /// `kind = "rabbitmq"`.
 pub struct ExchangeKind;
 
@@ -32,7 +25,7 @@ impl Declare for ExchangeKind {
     type Settings = RabbitMqConfig;
     const CODES: CodeGroups =
         &[codes::NETWORK, codes::LOGINS, codes::REMOTE_SINKS, codes::BROKERS, codes::RABBITMQ];
-    const DIFFERENCES: &[Difference] = &[Difference::SYSTEM_ROOTS, IN_FLIGHT];
+    const DIFFERENCES: &[Difference] = &[Difference::SYSTEM_ROOTS];
 }
 
 #[async_trait]
