@@ -120,10 +120,10 @@ groups:
           summary: The oldest pending event of sink {{ $labels.sink }} is over five minutes old.
           runbook: docs/runbook.md#postriderlaghigh
           description: |
-            An event has waited for over five minutes. If `postrider_pending_events` is falling, the relay is catching
-            up. If `postrider_publish_seconds` has risen, the sink is slow. If only one partition lags, search the log
-            for `event delivery failed`. With the source `postgres-changes`, this alert never fires, so watch
-            `postrider_wal_lag_bytes` instead.
+            The lag has stayed above five minutes for five minutes. If `postrider_pending_events` is falling, the relay
+            is catching up. If `postrider_publish_seconds` has risen, the sink is slow. If only one partition lags,
+            search the log for `event delivery failed`. With the source `postgres-changes`, this alert never fires, so
+            watch `postrider_wal_lag_bytes` instead.
       - alert: PostriderEventsOverdue
         expr: max by (job, route) (postrider_later_overdue_seconds) > 300
         for: 5m
