@@ -208,6 +208,18 @@ fn replay_sends_a_part_again_in_order_and_counts_it_first() {
 }
 
 #[test]
+fn stored_events_wait_only_for_a_new_sink_that_starts_at_the_oldest() {
+    let home = Home::with_outbox();
+    home.append(&[("a", "First")]);
+    for (from, is_counted) in [("oldest", true), ("now", false)] {
+        home.write("postrider.toml", CONFIG.replace("path", &format!("from = '{from}'\npath")));
+        let status = home.postrider(&["status"]).expect(0).out;
+        assert!(status.contains("has no checkpoint yet"), "{status}");
+        assert_eq!(status.contains("events waiting for a new sink"), is_counted, "{status}");
+    }
+}
+
+#[test]
 fn a_consumer_that_is_no_sink_any_more_is_reported_and_can_be_removed() {
     let home = Home::with_outbox();
     home.write("postrider.toml", CONFIG);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use postrider_adapter::{LogConsumer, LogStatus, OpenSource};
-use postrider_core::{BatchLimit, ConsumerName, Feed, Notice, Position, codes};
+use postrider_core::{BatchLimit, ConsumerName, Feed, Notice, Position, StartFrom, codes};
 
 use super::reports::read_reasons;
 use crate::config::Config;
@@ -35,10 +35,20 @@ pub async fn read_warnings(
     let sinks = log.into_iter().flat_map(|log| &log.consumers);
     warnings.extend(sinks.filter_map(|sink| describe_unread_slot(config, progress, sink)));
     let is_new = |notice: &Notice| notice.code == Some(codes::CONSUMER_NEW);
-    if progress.consumers.is_empty() || warnings.iter().any(is_new) {
+    if (progress.consumers.is_empty() || warnings.iter().any(is_new))
+        && can_new_sink_read_all(config, progress)
+    {
         warnings.extend(describe_unread(opened).await);
     }
     reasons.iter().map(Reason::to_notice).chain(warnings).collect()
+}
+
+/// Returns whether a sink without a checkpoint starts at the oldest event. That is the default, so
+/// a file without sinks counts too.
+fn can_new_sink_read_all(config: &Config, progress: &Progress) -> bool {
+    let is_new = |name: &ConsumerName| progress.consumers.iter().all(|row| row.consumer != *name);
+    let mut sinks = config.sinks.iter().map(|sink| &sink.options);
+    config.sinks.is_empty() || sinks.any(|one| one.from == StartFrom::Oldest && is_new(&one.name))
 }
 
 /// Describes relays that disagree, while a roll-out may still explain it.
