@@ -9,8 +9,9 @@
 //!    no such column, it can belong to any column that fits its place in the row.
 //! 2. The value is sent only if every column that it can belong to is approved, and one of them
 //!    under that name.
-//! 3. The sink waits while the table has an unapproved column of that name; after that, a value
-//!    that may not be sent is left out, and a snapshot follows if its column may still exist.
+//! 3. The sink waits while the table has an unapproved column of that name, or while only a person
+//!    can say whether the value may be sent; after that, a value that may not be sent is left out,
+//!    and a snapshot follows if its column may still exist.
 //!
 //! # Why it holds
 //!
@@ -36,6 +37,8 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::catalog::TableInfo;
+use crate::config::TableConfig;
+use crate::publication::member::is_sent;
 use crate::rules::past::Column;
 pub(crate) use messages::{VALUES_LEFT_OUT, describe, format_command, refuse};
 use order::ColumnOrder;
@@ -64,19 +67,22 @@ struct PresentColumn {
     name: String,
     is_published: bool,
     is_generated: bool,
+    /// Whether the table's `[[source.table]]` rule would send the column.
+    is_wanted: bool,
     /// Whether the column is known to have had this name since before the change.
     is_settled: bool,
 }
 
 impl PresentTable {
     /// `settled` has the columns that are known to have had their names since before the change.
-    pub(crate) fn new(info: &TableInfo, settled: &BTreeSet<Column>) -> Self {
+    pub(crate) fn new(info: &TableInfo, rule: &TableConfig, settled: &BTreeSet<Column>) -> Self {
         let mut columns = BTreeMap::new();
         for column in &info.columns {
             let present = PresentColumn {
                 name: column.name.clone(),
                 is_published: column.is_published,
                 is_generated: !column.generated.is_empty(),
+                is_wanted: is_sent(info, rule, &column.name),
                 is_settled: settled.contains(&(column.number, column.name.clone())),
             };
             columns.insert(column.number, present);
@@ -134,10 +140,14 @@ pub(crate) fn decide(
         };
         if can_send(&relevant, &possible, name) {
             names.push(name.to_owned());
-        } else if present.can_still_have(&possible) {
-            // The end of sentence 3.
-            needs_snapshot = true;
+            continue;
         }
+        // The rest of sentence 3.
+        let undecided = list_undecided(approvals, &possible, present);
+        if !undecided.is_empty() {
+            return Decision::Wait(undecided);
+        }
+        needs_snapshot |= present.can_still_have(&possible);
     }
     Decision::Send { names, needs_snapshot }
 }
@@ -164,4 +174,22 @@ fn list_waiting(
         }
     }
     waiting
+}
+
+/// Returns those of the `possible` columns that would be sent, and that no `init` has seen yet. An
+/// approval of them can clear the value. If the sink left the value out meanwhile, and the value's
+/// own column is dropped, no snapshot could bring it back.
+fn list_undecided(
+    approvals: &Approvals,
+    possible: &[i16],
+    present: &PresentTable,
+) -> BTreeSet<Column> {
+    let mut undecided = BTreeSet::new();
+    for (number, column) in &present.columns {
+        let is_seen = approvals.latest().is_some_and(|last| last.has_in_shape(*number));
+        if column.is_published && column.is_wanted && !is_seen && possible.contains(number) {
+            undecided.insert((*number, column.name.clone()));
+        }
+    }
+    undecided
 }

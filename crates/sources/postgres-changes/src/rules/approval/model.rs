@@ -154,9 +154,13 @@ impl Model {
             PresentTable { columns: BTreeMap::new(), last_number: self.last_number() };
         for (number, name) in self.list_present() {
             let is_settled = self.columns[&number].altered_at < horizon;
-            let name = name.to_owned();
-            let column =
-                PresentColumn { name, is_published: true, is_generated: false, is_settled };
+            let column = PresentColumn {
+                name: name.to_owned(),
+                is_published: true,
+                is_generated: false,
+                is_wanted: !self.hidden.contains(&name),
+                is_settled,
+            };
             present.columns.insert(number, column);
         }
         let names = Vec::from_iter(row.values.iter().map(|(_, name)| *name));

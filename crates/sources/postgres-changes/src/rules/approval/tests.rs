@@ -23,8 +23,16 @@ fn approve(names: &str) -> Approval {
 
 /// Returns a table of which all columns are published, and none is settled.
 fn to_present(names: &str) -> PresentTable {
-    let describe = |(number, name)| {
-        (number, PresentColumn { name, is_published: true, is_generated: false, is_settled: false })
+    let describe = |(number, name): Column| {
+        let is_wanted = name != "secret";
+        let column = PresentColumn {
+            name,
+            is_published: true,
+            is_generated: false,
+            is_wanted,
+            is_settled: false,
+        };
+        (number, column)
     };
     let columns = number(names).into_iter().map(describe).collect();
     PresentTable { columns, last_number: count(names) }
@@ -115,4 +123,19 @@ fn the_sink_waits_for_a_column_that_has_taken_an_approved_name() {
     let change = Change { names: &["id", "a"], wanted: &["id", "a"], commit: 20 };
     let decision = decide(&approvals, &change, Some(&to_present("id _ a")));
     assert_eq!(decision, Decision::Wait(BTreeSet::from([(3, "a".to_owned())])));
+}
+
+#[test]
+fn the_sink_waits_for_a_new_column_instead_of_losing_a_dropped_ones_value() {
+    let approvals = Approvals { all: vec![(10, approve("id fax"))], ..Approvals::default() };
+    let change = Change { names: &["id", "fax"], wanted: &["id", "fax"], commit: 20 };
+    let ask = |present| decide(&approvals, &change, Some(&to_present(present)));
+    let send = |names: &[&str], needs_snapshot| Decision::Send {
+        names: names.iter().map(ToString::to_string).collect(),
+        needs_snapshot,
+    };
+    assert_eq!(ask("id _ email"), Decision::Wait(BTreeSet::from([(3, "email".to_owned())])));
+    // No approval is needed if the new column can't have held the value, or would not help.
+    assert_eq!(ask("id fax email"), send(&["id", "fax"], false));
+    assert_eq!(ask("id _ secret"), send(&["id"], true));
 }

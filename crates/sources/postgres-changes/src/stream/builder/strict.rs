@@ -11,6 +11,7 @@ use tokio_postgres::types::Type;
 
 use super::{Description, Origin, TableBuilder};
 use crate::catalog::history::{self, RefusedColumns};
+use crate::config::TableConfig;
 use crate::rules::approval::{self, Approvals, Change, Decision, PresentTable};
 use crate::rules::past::Column;
 use crate::table::former_columns::TablePast;
@@ -48,7 +49,7 @@ impl TableBuilder {
         let Description { relation, current, origin } = description;
         // Read the approvals again, because `init` may have added one since the last catalog poll.
         let approvals = self.load_history(table.id).await?.approvals;
-        let present = self.read_present(description).await?;
+        let present = self.read_present(description, &table.rule).await?;
         let names = Vec::from_iter(relation.columns.iter().map(|column| column.name.as_str()));
         let sent = table.columns.iter().filter(|one| one.visibility != Visibility::Hidden);
         let wanted = Vec::from_iter(sent.map(|column| column.name.as_str()));
@@ -86,7 +87,11 @@ impl TableBuilder {
     }
 
     /// Returns the table as the catalog has it, or `None` if it has been dropped.
-    async fn read_present(&self, description: Description<'_>) -> Result<Option<PresentTable>> {
+    async fn read_present(
+        &self,
+        description: Description<'_>,
+        rule: &TableConfig,
+    ) -> Result<Option<PresentTable>> {
         let Some(info) = description.current else { return Ok(None) };
         let mut settled = BTreeSet::new();
         match description.origin {
@@ -102,7 +107,7 @@ impl TableBuilder {
                 }
             }
         }
-        Ok(Some(PresentTable::new(info, &settled)))
+        Ok(Some(PresentTable::new(info, rule, &settled)))
     }
 
     /// Stores the columns at which the sink waits. If the table is dropped, nothing else will
