@@ -261,9 +261,8 @@ impl Feed for PostgresStore {
         let plain = FeedPosition::from_time(time);
         if plain < oldest && oldest.seq > 0 {
             return Err(Error::permanent(format!(
-                "time {} ms lies below the retention horizon {}, and its events were deleted; \
+                "time {time} lies below the retention horizon {}, and its events were deleted; \
                  start at the oldest event instead",
-                time.as_millis(),
                 oldest.encode()
             )));
         }
