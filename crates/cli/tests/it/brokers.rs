@@ -153,9 +153,10 @@ fn one_bad_sink_of_three_holds_up_no_other_and_is_named() {
     let address = parse_address(&relay.wait_for_line("/metrics"));
     append_many(&home);
     eventually("two sinks have all", || (brokers.count_messages() == [0, 50, 50]).then_some(()));
+    // A relay that has just started is unready too, until each sink has passed its check.
     let text = eventually("readiness names the bad one", || {
         let (status, text) = send_http(address, "GET /readyz", "");
-        (status == 503).then_some(text)
+        (status == 503 && !text.contains("has not passed its check")).then_some(text)
     });
     assert!(text.contains("nats") && text.contains("events.orders"), "{text}");
     assert!(!text.contains("rabbitmq") && !text.contains("redis"), "{text}");
