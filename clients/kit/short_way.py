@@ -10,7 +10,7 @@ from functools import partial
 
 from .cases import Case, compare_all, complete
 from .generated import DJANGO
-from .language import Json
+from .language import Driver, Json
 from .processes import ROOT, find_free_port, is_listening, run, start
 from .report import Report
 from .stores import Store, describe_postgres
@@ -146,9 +146,15 @@ CHECKS: dict[str, Callable[[Session], None]] = {
 }
 
 
-def check_short_way(report: Report, prefix: str, open_session: Callable[[], Session]) -> None:
+def check_short_way(
+    report: Report, prefix: str, driver: Driver, open_session: Callable[[], Session]
+) -> None:
     """`open_session` returns a session on an empty database."""
     for title, check in CHECKS.items():
-        if report.wants(name := f"{prefix}/short way/{title}"):
+        if not report.wants(name := f"{prefix}/short way/{title}"):
+            continue
+        if check is _check_pooler and not driver.has("unnamed statements", "postgres"):
+            report.skip(name, "it does not apply to this driver")
+        else:
             with report.case(name):
                 check(open_session())

@@ -173,7 +173,10 @@ class Suite:
             check_handlers(report, prefix, program, driver, lambda: self.servers.create(kind), size)
         if kind == "postgres":
             check_short_way(
-                report, prefix, lambda: Session(program, driver.name, self.servers.create(kind))
+                report,
+                prefix,
+                driver,
+                lambda: Session(program, driver.name, self.servers.create(kind)),
             )
         if kind == "postgres" and report.wants(name := f"{prefix}/1,000 events are one statement"):
             with report.case(name):
