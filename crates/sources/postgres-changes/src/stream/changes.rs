@@ -43,9 +43,12 @@ impl Stream<'_> {
     /// changes.
     async fn build_from_relation(&mut self, id: u32) -> Result<Option<Arc<Table>>> {
         let connections = self.shared.store.connections();
-        if self.shared.is_strict() {
+        let mut rules = self.builder.rules.0.iter();
+        let has_private_columns = rules.any(|rule| !rule.hide.is_empty() || !rule.hash.is_empty());
+        if self.shared.is_strict() || has_private_columns {
             // A commit reaches the log before the catalog shows it. Until then, a column that this
-            // transaction has replaced would still look approved.
+            // transaction has replaced would still look approved. A table that it has created would
+            // look dropped, so that nothing would check its names in `hide` and `hash`.
             self.log.wait_until_open_visible(connections).await?;
         }
         let end = self.log.check_visibility(connections).await?;

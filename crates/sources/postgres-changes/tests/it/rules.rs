@@ -227,6 +227,29 @@ async fn a_table_that_is_created_again_without_its_hidden_column_waits() {
     assert_eq!(consumer.take(1).await[0]["after"], json!({"id": 1}));
 }
 
+/// A commit that waits for a standby is in the log, and the catalog does not show it yet.
+#[tokio::test]
+async fn a_table_that_an_invisible_commit_has_created_again_sends_no_hidden_value() {
+    let options = Options::new(Version::V15).setting("synchronous_standby_names = 'absent'");
+    let fixture = Fixture::with(options.setting("synchronous_commit = local"), PERSON).await;
+    let mut consumer = fixture.start(stream_only([hiding("public.person", &["password"])])).await;
+    let writer = connect(&fixture.database.url()).await;
+    let write = writer.run(
+        "SET synchronous_commit = on; DROP TABLE person;
+        CREATE TABLE person (id int PRIMARY KEY, pw text);
+        ALTER PUBLICATION postrider_outbox ADD TABLE person;
+        INSERT INTO person VALUES (1, 'secret')",
+    );
+    let read = async {
+        let waiting = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+        while fixture.sql.read(&format!("SELECT count(*)::text {waiting}")).await == "0" {}
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        fixture.sql.run(&format!("SELECT pg_cancel_backend(pid) {waiting}")).await;
+    };
+    let (_, (), refusal) = tokio::join!(write, read, find_refusal(&mut consumer));
+    assert!(refusal.contains("so its rows wait"), "{refusal}");
+}
+
 /// A relay has read rows for a sink that is down. Then it is reloaded, or `init` runs.
 async fn check_recall(is_reloaded: bool) {
     let fixture = create(PERSON).await;
