@@ -190,7 +190,10 @@ fn run_with_wait_is_not_ready_until_the_source_can_be_used() {
             send_http(address, "GET /readyz", "").1.contains(reason).then_some(())
         });
         assert_eq!(send_http(address, "GET /healthz", "").0, 200);
-        assert!(send_http(address, "GET /metrics", "").1.contains("postrider_ready 0"));
+        // The relay exports its gauges on a timer, so they follow /readyz.
+        eventually("the gauge agrees", || {
+            send_http(address, "GET /metrics", "").1.contains("postrider_ready 0").then_some(())
+        });
         (relay, address)
     };
     let (absent, _) = start("absent.db", "run postrider init");
