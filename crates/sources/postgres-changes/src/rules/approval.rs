@@ -6,7 +6,8 @@
 //! # The rule
 //!
 //! 1. A value belongs to the column that has had its name since before the change, and if there is
-//!    no such column, it can belong to any column that fits its place in the row.
+//!    no such column, it can belong to any column that fits its place in the row, except one that
+//!    has had another name since before the change.
 //! 2. The value is sent only if every column that it can belong to is approved, and one of them
 //!    under that name.
 //! 3. The sink waits while the table has an unapproved column of that name, or while only a person
@@ -95,6 +96,11 @@ impl PresentTable {
         found.filter(|(_, column)| column.is_settled).map(|(number, _)| *number)
     }
 
+    fn remove_settled(&self, mut numbers: Vec<i16>) -> Vec<i16> {
+        numbers.retain(|number| self.columns.get(number).is_none_or(|column| !column.is_settled));
+        numbers
+    }
+
     /// Returns whether a value that belongs to one of the `possible` columns may still be in the
     /// table. If no column is possible, nothing is known of the value, so it may.
     fn can_still_have(&self, possible: &[i16]) -> bool {
@@ -136,7 +142,7 @@ pub(crate) fn decide(
         // Sentence 1.
         let possible = match present.find_settled(name) {
             Some(number) => vec![number],
-            None => order.list_fitting(index, change.names.len()),
+            None => present.remove_settled(order.list_fitting(index, change.names.len())),
         };
         if can_send(&relevant, &possible, name) {
             names.push(name.to_owned());

@@ -108,6 +108,15 @@ fn a_settled_name_identifies_a_column_whose_place_does_not() {
 }
 
 #[test]
+fn a_settled_private_column_casts_no_doubt_on_its_dropped_neighbour() {
+    let tables = ["id fax secret", "id fax secret", "id _ secret email"];
+    let mut present = to_present(tables[2]);
+    assert_eq!(judge(tables, Some(&present)), ("id".to_owned(), true));
+    present.columns.get_mut(&3).unwrap().is_settled = true;
+    assert_eq!(judge(tables, Some(&present)), ("id fax".to_owned(), false));
+}
+
+#[test]
 fn a_new_column_list_costs_no_value_of_earlier_or_later_changes() {
     let table = "id secret a";
     let mut present = to_present(table);
