@@ -166,14 +166,14 @@ pub(crate) fn retry<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
 
 /// Returns how many there were.
 fn kill_sessions(server: &Server, whose: Side) -> Result<usize> {
-    let user = match whose {
-        Side::Relay(slot) => &format!("relay{slot}"),
-        Side::Relays => "relay%",
-        Side::Writers => "writer",
-        Side::All => "%",
+    let is_chosen = |user: &str| match whose {
+        Side::Relay(slot) => user == format!("fault_relay{slot}"),
+        Side::Relays => user.starts_with("fault_relay"),
+        Side::Writers => user == "fault_writer",
+        Side::All => user.starts_with("fault_"),
     };
-    let list = "SELECT concat('KILL ', id, ';') FROM information_schema.processlist";
-    let kills = server.sql("mysql", &format!("{list} WHERE user LIKE 'fault_{user}'"))?;
+    let chosen = server.list_sessions()?.into_iter().filter(|one| is_chosen(&one.user));
+    let kills = String::from_iter(chosen.map(|one| format!("KILL {};\n", one.id)));
     server.sql("mysql", &kills)?;
     Ok(kills.lines().count())
 }

@@ -15,12 +15,15 @@ use crate::config::MySqlConfig;
 use crate::connections::{Pool, Session};
 use crate::error::{LOCK_TIMEOUT, has_number};
 use crate::migrate::{ATTEMPTS, PAUSE, open_transaction_error};
+use crate::row::Row;
 use crate::script::{BEGIN, format_creation};
 
 /// How often the holder looks whether a session has queued its statement.
 const POLL: Duration = Duration::from_millis(2);
 /// How long it looks. By then, the session has given up its wait of one second.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The state of a session that has queued its statement.
+const QUEUED: &str = "Waiting for stored procedure metadata lock";
 
 /// Replaces the procedure `name`, which loses its grants. Callers wait for a second at most.
 pub(crate) async fn swap_procedure(
@@ -69,12 +72,14 @@ async fn connect(pool: &Pool) -> Result<(Session<'_>, u64)> {
 
 /// Waits until a session waits for the procedure's lock, or has given up.
 async fn wait_until_queued(holder: &mut Session<'_>, id: u64) -> Result<()> {
-    let sql = format!(
-        "SELECT 1 FROM information_schema.processlist
-        WHERE id = {id} AND state = 'Waiting for stored procedure metadata lock'"
-    );
+    let is_queued = |row: &Row| {
+        row.read_count(0).is_ok_and(|other| other == id)
+            && row.read_text(6).is_ok_and(|state| state == QUEUED)
+    };
     let until = Instant::now() + QUEUE_TIMEOUT;
-    while holder.run(&sql).await?.is_empty() && Instant::now() < until {
+    // MySQL 9 fails a query of `information_schema.processlist` while any session runs a statement
+    // with an emoji or with binary data.
+    while !holder.run("SHOW PROCESSLIST").await?.iter().any(is_queued) && Instant::now() < until {
         sleep(POLL).await;
     }
     Ok(())

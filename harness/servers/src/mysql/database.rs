@@ -6,6 +6,7 @@ use std::io::Write;
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 
+use super::session::Session;
 use super::version::Version;
 use crate::error::{Error, IoContext, Result};
 use crate::programs;
@@ -29,6 +30,12 @@ impl Endpoint {
         let flags = ["--batch", "--raw", "--skip-column-names", "--comments", database];
         let rows = self.run_client("mysql", &flags, script.as_ref())?;
         Ok(String::from_utf8_lossy(&rows).trim_end_matches('\n').replace('\t', "|"))
+    }
+
+    pub(super) fn list_sessions(self) -> Result<Vec<Session>> {
+        let flags = ["--batch", "--skip-column-names"];
+        let rows = self.run_client("mysql", &flags, b"SHOW PROCESSLIST")?;
+        Ok(String::from_utf8_lossy(&rows).lines().filter_map(Session::parse).collect())
     }
 
     fn run_client(self, name: &str, flags: &[&str], input: &[u8]) -> Result<Vec<u8>> {
@@ -100,6 +107,17 @@ impl Database {
         self.server.sql(&self.name, script)
     }
 
+    /// Returns the sessions of clients that use it.
+    ///
+    /// # Errors
+    ///
+    /// If the server is down.
+    pub fn list_sessions(&self) -> Result<Vec<Session>> {
+        let mut sessions = self.server.list_sessions()?;
+        sessions.retain(|one| one.database == self.name && one.user != "system user");
+        Ok(sessions)
+    }
+
     /// Returns its tables and routines as `mysqldump` writes them, with further `flags`.
     ///
     /// # Errors
@@ -127,13 +145,10 @@ impl Database {
 impl Drop for Database {
     fn drop(&mut self) {
         let name = &self.name;
-        let list = format!(
-            "SELECT concat('KILL ', id, ';') FROM information_schema.processlist
-             WHERE db = '{name}' AND user <> 'system user'"
-        );
         // The server may be stopped or gone, and then so is the database.
-        let Ok(kills) = self.server.sql(HOME, list) else { return };
-        let script = format!("{kills}\nSET lock_wait_timeout = 5;\nDROP DATABASE {name};");
+        let Ok(sessions) = self.list_sessions() else { return };
+        let kills = String::from_iter(sessions.iter().map(|one| format!("KILL {};\n", one.id)));
+        let script = format!("{kills}SET lock_wait_timeout = 5;\nDROP DATABASE {name};");
         // `--force` goes on after a session that has ended by itself.
         let _ = self.server.run_client("mysql", &["--force"], script.as_bytes());
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::database::{Database, Endpoint};
 use super::options::Options;
+use super::session::Session;
 use super::template;
 use super::version::Version;
 use crate::error::Result;
@@ -104,6 +105,15 @@ impl Server {
     /// If a statement fails.
     pub fn sql(&self, database: &str, script: &str) -> Result<String> {
         self.endpoint().sql(database, script)
+    }
+
+    /// Returns all its sessions.
+    ///
+    /// # Errors
+    ///
+    /// If the server is down.
+    pub fn list_sessions(&self) -> Result<Vec<Session>> {
+        self.endpoint().list_sessions()
     }
 
     /// Starts it unless it runs, and waits until it takes connections.

@@ -16,7 +16,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 
-use crate::support::{Fixture, connect, only};
+use crate::support::{Fixture, connect, is_locking_a_key, only, wait_for_sessions};
 
 on_all_servers! {
     twenty_open_transactions_of_different_keys_never_wait
@@ -123,9 +123,7 @@ async fn a_new_key_that_is_rolled_back_holds_up_no_other(version: Version) {
     Outbox::new().append(&mut first, &new).await.unwrap();
     waiter.query_drop("SET innodb_lock_wait_timeout = 60").await.unwrap();
     let roll_back = async {
-        let waits = "SELECT 1 FROM information_schema.processlist
-            WHERE db = DATABASE() AND info LIKE '%INTO postrider_keys%' AND id <> CONNECTION_ID()";
-        while first.query_first::<u8, _>(waits).await.unwrap().is_none() {}
+        wait_for_sessions(&fixture.database, 1, is_locking_a_key).await;
         first.query_drop("ROLLBACK").await.unwrap();
     };
     let outbox = Outbox::new();

@@ -5,11 +5,11 @@ use std::time::Duration;
 use mysql_async::prelude::Queryable;
 use postrider_conformance::samples::{consumer, group, relay};
 use postrider_core::{DeadLetterFilter, DeadLetters, History, Leases, Result};
-use postrider_servers::mysql::{Options, Version};
+use postrider_servers::mysql::{Options, Session, Version};
 use postrider_servers::wait;
 use postrider_store_mysql::{MySqlConfig, MySqlStore};
 
-use crate::support::{Account, Fixture, TTL, connect};
+use crate::support::{Account, Fixture, TTL, connect, wait_for_sessions};
 
 on_all_servers! {
     a_lease_ends_after_its_time_when_the_clock_is_set_back
@@ -57,7 +57,8 @@ async fn an_administrator_commits_nothing_on_a_demoted_primary(version: Version)
     };
     let checksums = "CHECKSUM TABLE postrider_relays, postrider_leases, postrider_rates,
         postrider_history";
-    let waiting = "SELECT 1 FROM information_schema.processlist WHERE state LIKE 'Waiting%lock'";
+    let is_waiting =
+        |one: &Session| one.state.starts_with("Waiting") && one.state.ends_with("lock");
     let mut operator = connect(&fixture.database.url()).await;
     for number in 0..7 {
         // This also opens the connection, whose login would otherwise be refused.
@@ -66,10 +67,7 @@ async fn an_administrator_commits_nothing_on_a_demoted_primary(version: Version)
         let before = fixture.sql(checksums);
         operator.query_drop("FLUSH TABLES WITH READ LOCK").await.unwrap();
         let demote = async {
-            let wait = wait::Wait::new("the write waits", wait::DEADLINE);
-            while operator.query_first::<u8, _>(waiting).await.unwrap().is_none() {
-                wait.pause_async().await.unwrap();
-            }
+            wait_for_sessions(&fixture.database, 1, is_waiting).await;
             operator.query_drop("SET GLOBAL read_only = ON; UNLOCK TABLES").await.unwrap();
         };
         let (written, ()) = tokio::join!(write(number), demote);
@@ -111,8 +109,8 @@ fn a_program_that_ends_aborts_no_connection() {
     let fixture = runtime.block_on(Fixture::open(database));
     runtime.block_on(fixture.acquire());
     drop(runtime);
-    let others = "SELECT COUNT(*) FROM information_schema.processlist WHERE id <> CONNECTION_ID()";
-    wait::eventually("the sessions end", || (fixture.sql(others) == "0").then_some(()));
+    let have_ended = || fixture.database.list_sessions().unwrap().is_empty().then_some(());
+    wait::eventually("the sessions end", have_ended);
     let aborted = format!("to db: '{}'", fixture.database.name());
     assert!(!server.log().contains(&aborted), "{}", server.log());
 }

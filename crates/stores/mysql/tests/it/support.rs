@@ -6,7 +6,8 @@ use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, OptsBuilder};
 use postrider_conformance::samples::{WHOLE, group, number, relay};
 use postrider_core::{Acquired, Entry, Feed, HeldLease, Leases, NewEvent, PartitionId, Position};
-use postrider_servers::mysql::{Database, Version, shared};
+use postrider_servers::mysql::{Database, Session, Version, shared};
+use postrider_servers::wait::{DEADLINE, Wait};
 use postrider_store_mysql::{MySqlConfig, MySqlStore, Outbox, SchemaOnOpen, schema_sql};
 
 pub(crate) const TTL: Duration = Duration::from_secs(600);
@@ -18,6 +19,26 @@ pub(crate) struct Fixture {
 
 pub(crate) async fn connect(url: &str) -> Conn {
     Conn::new(OptsBuilder::from_opts(url).prefer_socket(false)).await.unwrap()
+}
+
+/// Waits until `count` sessions of the database meet the condition.
+pub(crate) async fn wait_for_sessions(
+    database: &Database,
+    count: usize,
+    condition: fn(&Session) -> bool,
+) {
+    let wait = Wait::new("the sessions wait", DEADLINE);
+    while database.list_sessions().unwrap().into_iter().filter(condition).count() < count {
+        wait.pause_async().await.unwrap();
+    }
+}
+
+pub(crate) fn is_locking_a_key(session: &Session) -> bool {
+    session.statement.contains("INTO postrider_keys")
+}
+
+pub(crate) fn is_waiting_for_a_table(session: &Session) -> bool {
+    session.state == "Waiting for table metadata lock"
 }
 
 fn decompress(script: &[u8]) -> String {

@@ -9,15 +9,18 @@ use mysql_async::prelude::Queryable;
 use postrider_conformance::samples::event;
 use postrider_core::Position;
 use postrider_servers::mysql::{Database, Version, shared};
-use postrider_servers::wait::{DEADLINE, Wait};
 use postrider_store_mysql::{MySqlConfig, MySqlStore, Outbox};
 
-use crate::support::{Account, Fixture, connect, install_version_1, install_version_2};
+use crate::support::{
+    Account, Fixture, connect, install_version_1, install_version_2, is_waiting_for_a_table,
+    wait_for_sessions,
+};
 
 on_all_servers! {
     an_upgrade_keeps_events_and_grants_and_waits_for_an_administrator
     the_owner_upgrades_version_2_and_a_batch_may_then_have_extra_members
     an_upgrade_fails_no_append_and_ends_the_deadlock_with_a_dump
+    an_upgrade_succeeds_while_another_session_sends_an_emoji
     a_later_init_finishes_what_an_earlier_one_has_left
     old_and_new_writers_exclude_each_other
     the_check_fails_when_appends_do_and_init_repairs_them
@@ -111,14 +114,6 @@ async fn deadlocks_with_a_dump(database: &Database) -> bool {
     let mut blocker = connect(&database.url()).await;
     let mut dump = connect(&database.url()).await;
     let mut writer = connect(&database.url()).await;
-    let waiting = "SELECT COUNT(*) FROM information_schema.processlist
-        WHERE db = DATABASE() AND state = 'Waiting for table metadata lock'";
-    let wait_for = async |count: &str| {
-        let wait = Wait::new("the sessions wait", DEADLINE);
-        while database.sql(waiting).unwrap().trim() != count {
-            wait.pause_async().await.unwrap();
-        }
-    };
     blocker.query_drop("BEGIN; DELETE FROM postrider_inbox").await.unwrap();
     writer.query_drop("BEGIN").await.unwrap();
     let lock = async {
@@ -128,9 +123,9 @@ async fn deadlocks_with_a_dump(database: &Database) -> bool {
         locked
     };
     let append = async {
-        wait_for("1").await;
+        wait_for_sessions(database, 1, is_waiting_for_a_table).await;
         let release = async {
-            wait_for("2").await;
+            wait_for_sessions(database, 2, is_waiting_for_a_table).await;
             blocker.query_drop("COMMIT").await.unwrap();
         };
         let appended = tokio::join!(writer.query_drop(APPEND), release).0;
@@ -165,6 +160,22 @@ async fn an_upgrade_fails_no_append_and_ends_the_deadlock_with_a_dump(version: V
         is_done.store(true, SeqCst);
     };
     tokio::join!(join_all((0..4).map(write)), upgrade);
+    assert!(!deadlocks_with_a_dump(&database).await);
+}
+
+async fn an_upgrade_succeeds_while_another_session_sends_an_emoji(version: Version) {
+    let database = shared(version).unwrap();
+    let (_, owner) = create_owner(&database);
+    install_version_2(&owner).await;
+    let mut holder = connect(&owner).await;
+    let mut sender = connect(&owner).await;
+    holder.query_drop("DO GET_LOCK(DATABASE(), 0)").await.unwrap();
+    let upgrade = async {
+        wait_for_sessions(&database, 1, |session| session.state == "User lock").await;
+        init(&owner).await;
+        holder.query_drop("DO RELEASE_LOCK(DATABASE())").await.unwrap();
+    };
+    tokio::join!(sender.query_drop("DO GET_LOCK(DATABASE(), 600), '😀'"), upgrade).0.unwrap();
     assert!(!deadlocks_with_a_dump(&database).await);
 }
 

@@ -12,7 +12,10 @@ use postrider_core::{LaterEvents, Position, Timestamp};
 use postrider_servers::mysql::{Version, shared};
 use serde_json::json;
 
-use crate::support::{Fixture, connect, read_version_2, run_statements};
+use crate::support::{
+    Fixture, connect, is_locking_a_key, is_waiting_for_a_table, read_version_2, run_statements,
+    wait_for_sessions,
+};
 
 on_all_servers! {
     released_and_current_appends_to_one_key_keep_the_order_of_the_commits
@@ -87,14 +90,6 @@ async fn no_append_deadlocks_with_the_table_locks_of_a_dump(version: Version) {
     fixture.append(&[event("k", 0)]).await;
     let tables = fixture.sql("SHOW TABLES").replace('\n', " READ LOCAL, ");
     let url = fixture.database.url();
-    let wait_for = async |condition: &str| {
-        let sql = format!(
-            "SELECT 1 FROM information_schema.processlist
-            WHERE db = DATABASE() AND id <> CONNECTION_ID() AND {condition}"
-        );
-        let mut watcher = connect(&url).await;
-        while watcher.query_first::<u8, _>(sql.as_str()).await.unwrap().is_none() {}
-    };
     for call in list_calls(1) {
         let mut holder = fixture.begin().await;
         holder.query_drop("SELECT 1 FROM postrider_keys FOR UPDATE").await.unwrap();
@@ -105,13 +100,13 @@ async fn no_append_deadlocks_with_the_table_locks_of_a_dump(version: Version) {
             }
         };
         let dump = async {
-            wait_for("info LIKE '%INTO postrider_keys%'").await;
+            wait_for_sessions(&fixture.database, 1, is_locking_a_key).await;
             let mut dump = connect(&url).await;
             dump.query_drop(format!("LOCK TABLES {tables} READ LOCAL")).await.unwrap();
             dump.query_drop("UNLOCK TABLES").await.unwrap();
         };
         let release = async {
-            wait_for("state = 'Waiting for table metadata lock'").await;
+            wait_for_sessions(&fixture.database, 1, is_waiting_for_a_table).await;
             holder.query_drop("COMMIT").await.unwrap();
         };
         tokio::join!(append, dump, release);
