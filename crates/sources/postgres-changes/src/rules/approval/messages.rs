@@ -24,7 +24,7 @@ pub(crate) fn describe(table: &str, columns: &[String]) -> String {
 pub(crate) fn refuse(table: &str, columns: &[String]) -> Error {
     Error::permanent(format!(
         "strict mode has no approval for {}; the sink waits, and nothing is lost. Hide what is \
-         private, then run {}",
+         private, apply that to a running relay with postrider reload, then run {}",
         describe(table, columns),
         format_command(table)
     ))
