@@ -9,18 +9,20 @@
 //!    no such column, it can belong to any column that fits its place in the row, except one that
 //!    has had another name since before the change.
 //! 2. The value is sent only if every column that it can belong to is approved, and one of them
-//!    under that name.
+//!    under that name. It is sent in clear text only if none of them is protected.
 //! 3. The sink waits while the table has an unapproved column of that name, or while only a person
 //!    can say whether the value may be sent; after that, a value that may not be sent is left out,
-//!    and a snapshot follows if its column may still exist.
+//!    and a snapshot follows if its column may still exist. One also follows if a value is hidden
+//!    or hashed for its name, but can belong to a column of which more is sent.
 //!
 //! # Why it holds
 //!
 //! A value's true column is always among those of sentence 1: a table never has two columns of one
 //! name, and `order.rs` rules out a column only by counting. So by sentence 2, no value of an
-//! unapproved column is sent. By sentence 3, a value that is not sent is read again, after the wait
-//! or in the snapshot, unless its column is gone. A snapshot leaves nothing out, because it reads
-//! the rows and the catalog together, so that every name is certain. `model.rs` tests both claims.
+//! unapproved column is sent, and none of a hashed column in clear text. By sentence 3, a value
+//! that is not sent is read again, after the wait or in the snapshot, unless its column is gone. A
+//! snapshot leaves nothing out, because it reads the rows and the catalog together, so that every
+//! name is certain. `model.rs` tests both claims.
 //!
 //! The rule needs the table's catalog as of the change or later, so the stream first waits until
 //! the change's commit is visible. A dropped table has no catalog, so its last changes get a weaker
@@ -52,6 +54,8 @@ pub(crate) struct Change<'a> {
     pub(crate) names: &'a [&'a str],
     /// Those of `names` that the table's `[[source.table]]` rule would send.
     pub(crate) wanted: &'a [&'a str],
+    /// Those of `wanted` that it would send as hashes.
+    pub(crate) hashed: &'a [&'a str],
     /// The LSN of the change's commit.
     pub(crate) commit: u64,
 }
@@ -62,6 +66,8 @@ pub(crate) struct PresentTable {
     columns: BTreeMap<i16, PresentColumn>,
     /// The highest number that a column has or had.
     last_number: i16,
+    /// The columns that are hidden or hashed now, and the dropped ones that ever were.
+    protected: BTreeSet<i16>,
 }
 
 struct PresentColumn {
@@ -70,13 +76,20 @@ struct PresentColumn {
     is_generated: bool,
     /// Whether the table's `[[source.table]]` rule would send the column.
     is_wanted: bool,
+    /// Whether that rule has the column in `hash`.
+    is_hashed: bool,
     /// Whether the column is known to have had this name since before the change.
     is_settled: bool,
 }
 
 impl PresentTable {
     /// `settled` has the columns that are known to have had their names since before the change.
-    pub(crate) fn new(info: &TableInfo, rule: &TableConfig, settled: &BTreeSet<Column>) -> Self {
+    pub(crate) fn new(
+        info: &TableInfo,
+        rule: &TableConfig,
+        settled: &BTreeSet<Column>,
+        protected: BTreeSet<i16>,
+    ) -> Self {
         let mut columns = BTreeMap::new();
         for column in &info.columns {
             let present = PresentColumn {
@@ -84,11 +97,12 @@ impl PresentTable {
                 is_published: column.is_published,
                 is_generated: !column.generated.is_empty(),
                 is_wanted: is_sent(info, rule, &column.name),
+                is_hashed: rule.hash.contains(&column.name),
                 is_settled: settled.contains(&(column.number, column.name.clone())),
             };
             columns.insert(column.number, present);
         }
-        Self { columns, last_number: info.last_number }
+        Self { columns, last_number: info.last_number, protected }
     }
 
     fn find_settled(&self, name: &str) -> Option<i16> {
@@ -105,6 +119,24 @@ impl PresentTable {
     /// table. If no column is possible, nothing is known of the value, so it may.
     fn can_still_have(&self, possible: &[i16]) -> bool {
         possible.is_empty() || possible.iter().any(|number| self.columns.contains_key(number))
+    }
+
+    /// Returns whether a snapshot would send more of one of the `possible` columns than the change
+    /// does of the value with this name.
+    fn can_send_more(&self, possible: &[i16], change: &Change<'_>, name: &str) -> bool {
+        let is_hidden = !change.wanted.contains(&name);
+        let is_shown = !is_hidden && !change.hashed.contains(&name);
+        let sends_more = |number: &i16| match self.columns.get(number) {
+            Some(column) if column.is_published && column.is_wanted => {
+                if self.protected.contains(number) {
+                    is_hidden && column.is_hashed
+                } else {
+                    !is_shown
+                }
+            }
+            _ => false,
+        };
+        possible.iter().any(sends_more)
     }
 }
 
@@ -136,15 +168,18 @@ pub(crate) fn decide(
     let mut names = Vec::new();
     let mut needs_snapshot = false;
     for (index, name) in change.names.iter().copied().enumerate() {
-        if !change.wanted.contains(&name) {
-            continue;
-        }
         // Sentence 1.
         let possible = match present.find_settled(name) {
             Some(number) => vec![number],
             None => present.remove_settled(order.list_fitting(index, change.names.len())),
         };
-        if can_send(&relevant, &possible, name) {
+        needs_snapshot |= present.can_send_more(&possible, change, name);
+        if !change.wanted.contains(&name) {
+            continue;
+        }
+        let may_expose = !change.hashed.contains(&name)
+            && possible.iter().any(|number| present.protected.contains(number));
+        if can_send(&relevant, &possible, name) && !may_expose {
             names.push(name.to_owned());
             continue;
         }

@@ -2,9 +2,9 @@
 //!
 //! The model knows which column each value belongs to. The rule gets only what a relay would know.
 //!
-//! Invariant: no value of an unapproved column is sent, and in the end the sink has every value
-//! of every approved column. `POSTRIDER_APPROVAL_SEED` is the first seed, and
-//! `POSTRIDER_APPROVAL_SEEDS` their number.
+//! Invariant: no value of an unapproved column is sent, and none of a hashed column in clear text.
+//! In the end the sink has every value of every approved column. `POSTRIDER_APPROVAL_SEED` is the
+//! first seed, and `POSTRIDER_APPROVAL_SEEDS` their number.
 
 use std::collections::VecDeque;
 
@@ -29,6 +29,8 @@ struct ModelColumn {
     is_private: bool,
     /// What the last approval that saw the column has decided.
     is_approved: bool,
+    /// Whether the last approval that saw the column had it in `hash`.
+    is_hashed: bool,
     /// The LSN of the last migration that touched the column.
     altered_at: u64,
 }
@@ -47,6 +49,8 @@ struct Model {
     approvals: Approvals,
     /// The names in `hide`.
     hidden: Vec<&'static str>,
+    /// The names in `hash`.
+    hashed: Vec<&'static str>,
     unread: VecDeque<Insert>,
     is_snapshot_due: bool,
     /// The values that the sink has yet to get, each as its row's commit and its column's number.
@@ -63,6 +67,7 @@ impl Model {
             columns: BTreeMap::new(),
             approvals: Approvals::default(),
             hidden: Vec::new(),
+            hashed: Vec::new(),
             unread: VecDeque::new(),
             is_snapshot_due: false,
             owed: BTreeSet::new(),
@@ -84,8 +89,14 @@ impl Model {
     fn add_column(&mut self, name: &'static str) {
         let is_private = self.rng.random_bool(0.4);
         let altered_at = self.lsn;
-        let new =
-            ModelColumn { name, is_dropped: false, is_private, is_approved: false, altered_at };
+        let new = ModelColumn {
+            name,
+            is_dropped: false,
+            is_private,
+            is_approved: false,
+            is_hashed: false,
+            altered_at,
+        };
         self.columns.insert(self.last_number() + 1, new);
     }
 
@@ -127,13 +138,16 @@ impl Model {
     }
 
     /// A person hides the private columns, and approves the others. Now and then the person finds
-    /// that an approved column is private after all.
+    /// that an approved column is private after all, or must be hashed.
     fn approve(&mut self) {
         let mut approval = Approval { last_number: self.last_number(), ..Approval::default() };
         self.hidden.clear();
+        self.hashed.clear();
         for (number, column) in self.columns.iter_mut().filter(|(_, one)| !one.is_dropped) {
             column.is_private |= self.rng.random_bool(0.05);
             column.is_approved = !column.is_private;
+            column.is_hashed |= self.rng.random_bool(0.1);
+            self.hashed.extend((column.is_approved && column.is_hashed).then_some(column.name));
             approval.shape.push((*number, column.name.to_owned()));
             if column.is_approved {
                 approval.columns.insert((*number, column.name.to_owned()));
@@ -141,17 +155,30 @@ impl Model {
                 self.hidden.push(column.name);
             }
         }
-        self.history.push(format!("{}: approved {:?}", self.lsn, approval.columns));
+        self.history.push(format!(
+            "{}: approved {:?}, hashed {:?}",
+            self.lsn, approval.columns, self.hashed
+        ));
         if let Some(approvals) = self.approvals.add(self.lsn, approval) {
             self.approvals = approvals;
         }
     }
 
+    fn is_protected(&self, name: &str) -> bool {
+        self.hidden.contains(&name) || self.hashed.contains(&name)
+    }
+
     /// Asks the rule about a row. The columns that no migration has touched since the LSN `horizon`
     /// are settled.
     fn ask(&self, row: &Insert, horizon: u64) -> Decision {
-        let mut present =
-            PresentTable { columns: BTreeMap::new(), last_number: self.last_number() };
+        let protected = self.columns.iter().filter(|(_, column)| {
+            column.is_hashed || !column.is_dropped && self.is_protected(column.name)
+        });
+        let mut present = PresentTable {
+            columns: BTreeMap::new(),
+            last_number: self.last_number(),
+            protected: protected.map(|(number, _)| *number).collect(),
+        };
         for (number, name) in self.list_present() {
             let is_settled = self.columns[&number].altered_at < horizon;
             let column = PresentColumn {
@@ -159,6 +186,7 @@ impl Model {
                 is_published: true,
                 is_generated: false,
                 is_wanted: !self.hidden.contains(&name),
+                is_hashed: self.hashed.contains(&name),
                 is_settled,
             };
             present.columns.insert(number, column);
@@ -166,12 +194,13 @@ impl Model {
         let names = Vec::from_iter(row.values.iter().map(|(_, name)| *name));
         let mut wanted = names.clone();
         wanted.retain(|name| !self.hidden.contains(name));
-        let change = Change { names: &names, wanted: &wanted, commit: row.commit };
+        let change =
+            Change { names: &names, wanted: &wanted, hashed: &self.hashed, commit: row.commit };
         decide(&self.approvals, &change, Some(&present))
     }
 
-    /// Returns the columns whose values are done with: they are sent, or `hide` has their name.
-    /// Fails if the value of an unapproved column is sent.
+    /// Returns the columns whose values are done with: a snapshot would send no more of them.
+    /// Fails if more of a value is sent than its column allows.
     fn deliver(&self, row: &Insert, sent: &[String]) -> Vec<i16> {
         let mut done = Vec::new();
         for (number, name) in &row.values {
@@ -181,7 +210,17 @@ impl Model {
                 "a value of the unapproved column {number} has left as {name:?}, after:\n{}",
                 self.history.join("\n")
             );
-            if is_sent || self.hidden.contains(name) {
+            assert!(
+                !is_sent || self.hashed.contains(name) || !self.columns[number].is_hashed,
+                "a value of the hashed column {number} has left in clear text, after:\n{}",
+                self.history.join("\n")
+            );
+            // The model leaves out the snapshot that follows an edit of `hide` or `hash`.
+            let column = &self.columns[number];
+            let is_hashed_now = self.hashed.contains(&column.name);
+            let is_hidden_now =
+                self.hidden.contains(&column.name) || column.is_hashed && !is_hashed_now;
+            if is_hidden_now || is_sent && (is_hashed_now || !self.hashed.contains(name)) {
                 done.push(*number);
             }
         }

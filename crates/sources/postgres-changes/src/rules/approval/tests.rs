@@ -30,12 +30,13 @@ fn to_present(names: &str) -> PresentTable {
             is_published: true,
             is_generated: false,
             is_wanted,
+            is_hashed: false,
             is_settled: false,
         };
         (number, column)
     };
     let columns = number(names).into_iter().map(describe).collect();
-    PresentTable { columns, last_number: count(names) }
+    PresentTable { columns, last_number: count(names), protected: BTreeSet::new() }
 }
 
 /// Returns what is sent of a change between two approvals, and whether a snapshot follows.
@@ -44,7 +45,7 @@ fn judge(tables: [&str; 3], present: Option<&PresentTable>) -> (String, bool) {
     let all = vec![(10, approve(before)), (30, approve(after))];
     let names = Vec::from_iter(logged.split(' '));
     let wanted = Vec::from_iter(logged.split(' ').filter(|name| *name != "secret"));
-    let change = Change { names: &names, wanted: &wanted, commit: 20 };
+    let change = Change { names: &names, wanted: &wanted, hashed: &[], commit: 20 };
     match decide(&Approvals { all, ..Approvals::default() }, &change, present) {
         Decision::Send { names, needs_snapshot } => (names.join(" "), needs_snapshot),
         Decision::Wait(columns) => panic!("the sink waits for {columns:?}"),
@@ -129,7 +130,7 @@ fn a_new_column_list_costs_no_value_of_earlier_or_later_changes() {
 #[test]
 fn the_sink_waits_for_a_column_that_has_taken_an_approved_name() {
     let approvals = Approvals { all: vec![(10, approve("id a"))], ..Approvals::default() };
-    let change = Change { names: &["id", "a"], wanted: &["id", "a"], commit: 20 };
+    let change = Change { names: &["id", "a"], wanted: &["id", "a"], hashed: &[], commit: 20 };
     let decision = decide(&approvals, &change, Some(&to_present("id _ a")));
     assert_eq!(decision, Decision::Wait(BTreeSet::from([(3, "a".to_owned())])));
 }
@@ -137,7 +138,7 @@ fn the_sink_waits_for_a_column_that_has_taken_an_approved_name() {
 #[test]
 fn the_sink_waits_for_a_new_column_instead_of_losing_a_dropped_ones_value() {
     let approvals = Approvals { all: vec![(10, approve("id fax"))], ..Approvals::default() };
-    let change = Change { names: &["id", "fax"], wanted: &["id", "fax"], commit: 20 };
+    let change = Change { names: &["id", "fax"], wanted: &["id", "fax"], hashed: &[], commit: 20 };
     let ask = |present| decide(&approvals, &change, Some(&to_present(present)));
     let send = |names: &[&str], needs_snapshot| Decision::Send {
         names: names.iter().map(ToString::to_string).collect(),

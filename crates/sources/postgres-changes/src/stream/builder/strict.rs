@@ -11,7 +11,7 @@ use tokio_postgres::types::Type;
 
 use super::{Description, Origin, TableBuilder};
 use crate::catalog::history::{self, RefusedColumns};
-use crate::config::TableConfig;
+use crate::catalog::{ColumnInfo, TableInfo};
 use crate::rules::approval::{self, Approvals, Change, Decision, PresentTable};
 use crate::rules::past::Column;
 use crate::table::former_columns::TablePast;
@@ -49,15 +49,17 @@ impl TableBuilder {
         let Description { relation, current, origin } = description;
         // Read the approvals again, because `init` may have added one since the last catalog poll.
         let approvals = self.load_history(table.id).await?.approvals;
-        let present = self.read_present(description, &table.rule).await?;
+        let present = self.read_present(description, &table, past).await?;
         let names = Vec::from_iter(relation.columns.iter().map(|column| column.name.as_str()));
         let sent = table.columns.iter().filter(|one| one.visibility != Visibility::Hidden);
         let wanted = Vec::from_iter(sent.map(|column| column.name.as_str()));
+        let hashed = table.columns.iter().filter(|one| one.visibility == Visibility::Hashed);
+        let hashed = Vec::from_iter(hashed.map(|column| column.name.as_str()));
         let commit = match origin {
             Origin::Log { commit } => commit.0,
             Origin::Catalog => u64::MAX,
         };
-        let change = Change { names: &names, wanted: &wanted, commit };
+        let change = Change { names: &names, wanted: &wanted, hashed: &hashed, commit };
         let (approved, needs_snapshot) =
             match approval::decide(&approvals, &change, present.as_ref()) {
                 Decision::Send { names, needs_snapshot } => (names, needs_snapshot),
@@ -66,7 +68,7 @@ impl TableBuilder {
                     return Err(describe_wait(description, columns));
                 }
             };
-        if approved.len() == wanted.len() {
+        if approved.len() == wanted.len() && !needs_snapshot {
             return Ok((Some(table), None));
         }
         tracing::warn!(
@@ -90,7 +92,8 @@ impl TableBuilder {
     async fn read_present(
         &self,
         description: Description<'_>,
-        rule: &TableConfig,
+        table: &Table,
+        past: &TablePast,
     ) -> Result<Option<PresentTable>> {
         let Some(info) = description.current else { return Ok(None) };
         let mut settled = BTreeSet::new();
@@ -107,7 +110,8 @@ impl TableBuilder {
                 }
             }
         }
-        Ok(Some(PresentTable::new(info, rule, &settled)))
+        let protected = list_protected(table, info, past);
+        Ok(Some(PresentTable::new(info, &table.rule, &settled, protected)))
     }
 
     /// Stores the columns at which the sink waits. If the table is dropped, nothing else will
@@ -141,6 +145,27 @@ impl TableBuilder {
         let rule = table.rule.columns(approved);
         Table::build((&self.shared, &self.edition), relation, current, &rule, past).await
     }
+}
+
+/// Returns the numbers of the columns that a snapshot would hide or hash, and of the dropped
+/// columns that were ever hidden or hashed.
+fn list_protected(table: &Table, info: &TableInfo, past: &TablePast) -> BTreeSet<i16> {
+    let ever = past.schema.iter().flat_map(|schema| &schema.numbers);
+    let mut protected = BTreeSet::from_iter(ever.map(|(number, _)| *number));
+    let published = info.columns.iter().filter(|one| one.is_published).map(|one| &one.name);
+    // A guess from the row's names holds for a snapshot only if the table still has those names.
+    let has_same_names = published.eq(table.columns.iter().map(|one| &one.name));
+    for ColumnInfo { number, name, .. } in &info.columns {
+        let is_renamed = table.schema.numbers.iter().any(|(own, _)| own == number)
+            && !table.rule.columns.contains(name);
+        let is_guessed = has_same_names && table.schema.maybe_renamed.contains(name);
+        if table.rule.is_protected(name) || is_renamed || is_guessed {
+            protected.insert(*number);
+        } else {
+            protected.remove(number);
+        }
+    }
+    protected
 }
 
 /// Names the table as it is called now, because that is the name which `init --approve` takes.

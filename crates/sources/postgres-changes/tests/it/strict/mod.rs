@@ -1,6 +1,7 @@
 //! Strict mode sends only what a person has approved, and loses nothing while it waits.
 
 mod migrations;
+mod names;
 
 use postrider_servers::postgres::{Options, Version};
 use postrider_source_postgres_changes::*;

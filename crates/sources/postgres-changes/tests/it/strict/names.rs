@@ -1,0 +1,87 @@
+//! A protected name moves to another column while the sink is behind.
+
+use serde_json::json;
+
+use super::*;
+
+const TABLE: &str = "CREATE TABLE person (id int PRIMARY KEY, email text, note text)";
+const INSERT: &str = "INSERT INTO person VALUES (1, 'PRIVATE', 'public')";
+
+fn configure_hashing(columns: &[&str]) -> ChangesConfig {
+    let entry = TableConfig::new("public.person").hash(texts(columns));
+    configure([entry]).strict(true).hash_secret("0123456789abcdef0123456789abcdef")
+}
+
+/// Runs `sql` while the sink is stopped, and then approves the table with these hashed columns.
+async fn migrate(fixture: &Fixture, consumer: &mut TestConsumer, sql: &str, hashed: &[&str]) {
+    consumer.finish_snapshots().await;
+    consumer.kill();
+    for statement in sql.split(';') {
+        fixture.sql.run(statement).await;
+    }
+    consumer.source.set_tables(configure_hashing(hashed).tables).unwrap();
+    consumer.source.prepare().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_hashed_value_is_not_sent_in_clear_text_when_a_public_column_takes_its_name() {
+    let swap = "ALTER TABLE person RENAME email TO brief; ALTER TABLE person RENAME note TO email;
+        ALTER TABLE person RENAME brief TO note";
+    for (migration, hashed) in [
+        ("ALTER TABLE person DROP email, ADD email text DEFAULT 'public'", &[][..]),
+        ("ALTER TABLE person DROP email; ALTER TABLE person RENAME note TO email", &[]),
+        (swap, &["note"]),
+    ] {
+        let fixture = Fixture::new(TABLE).await;
+        let mut consumer = fixture.start(configure_hashing(&["email"])).await;
+        migrate(&fixture, &mut consumer, &format!("{INSERT}; {migration}"), hashed).await;
+        fixture.sql.run("INSERT INTO person (id, email) VALUES (2, 'later')").await;
+        loop {
+            let event = consumer.take(1).await.remove(0);
+            assert!(!event.to_string().contains("PRIVATE"), "{migration}: {event}");
+            if event["after"]["email"] == "later" {
+                break;
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_column_that_is_taken_out_of_hash_arrives_in_clear_text() {
+    let fixture = Fixture::new(TABLE).await;
+    let mut consumer = fixture.start(configure_hashing(&["note"])).await;
+    migrate(&fixture, &mut consumer, INSERT, &["email"]).await;
+    assert_eq!(consumer.take(1).await[0]["after"]["note"], "public");
+}
+
+#[tokio::test]
+async fn ordinary_migrations_beside_a_hashed_column_cost_no_value() {
+    for migration in ["ADD city text", "DROP note", "RENAME note TO remark"] {
+        let fixture = Fixture::new(TABLE).await;
+        let config = configure_hashing(&["email"]).snapshot(SnapshotMode::Never);
+        let mut consumer = fixture.start(config).await;
+        let sql = format!("{INSERT}; ALTER TABLE person {migration}");
+        migrate(&fixture, &mut consumer, &sql, &["email"]).await;
+        let after = consumer.take(1).await.remove(0)["after"].take();
+        assert_eq!(after["note"], "public", "{migration}");
+        assert_eq!(after["email"].as_str().map(str::len), Some(64), "{migration}");
+        let report = consumer.source.report().await.unwrap();
+        assert!(report.sinks[0].stale_tables.is_empty(), "{migration}");
+    }
+}
+
+#[tokio::test]
+async fn a_public_value_that_is_hidden_for_its_former_name_arrives_in_a_snapshot() {
+    let fixture = Fixture::new(TABLE).await;
+    let mut consumer = fixture.start(configure_hashing(&["email"])).await;
+    let replace = "ALTER TABLE person DROP email, ADD email text";
+    migrate(&fixture, &mut consumer, replace, &[]).await;
+    fixture.sql.run("INSERT INTO person VALUES (1, 'public', 'first')").await;
+    while consumer.take(1).await[0]["after"]["email"] != "first" {}
+
+    let sql = "INSERT INTO person VALUES (2, 'public', 'second');
+        ALTER TABLE person RENAME email TO contact";
+    migrate(&fixture, &mut consumer, sql, &[]).await;
+    let expected = json!({ "id": 2, "note": "public", "contact": "second" });
+    while consumer.take(1).await[0]["after"] != expected {}
+}
