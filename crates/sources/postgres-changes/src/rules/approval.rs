@@ -9,11 +9,12 @@
 //!    no such column, it can belong to any column that fits its place in the row, except one that
 //!    has had another name since before the change.
 //! 2. The value is sent only if every column that it can belong to is approved, and one of them
-//!    under that name. It is sent in clear text only if none of them is protected.
-//! 3. The sink waits while the table has an unapproved column of that name, or while only a person
+//!    under that name. It is sent in clear text only if none of them is protected, and as a hash
+//!    only if none of them is sent in clear text.
+//! 3. The sink waits while it would send an unapproved column of that name, or while only a person
 //!    can say whether the value may be sent; after that, a value that may not be sent is left out,
 //!    and a snapshot follows if its column may still exist. One also follows if a value is hidden
-//!    or hashed for its name, but can belong to a column of which more is sent.
+//!    for its name, but can belong to a column that is sent.
 //!
 //! # Why it holds
 //!
@@ -173,13 +174,14 @@ pub(crate) fn decide(
             Some(number) => vec![number],
             None => present.remove_settled(order.list_fitting(index, change.names.len())),
         };
-        needs_snapshot |= present.can_send_more(&possible, change, name);
+        let may_withhold = present.can_send_more(&possible, change, name);
+        needs_snapshot |= may_withhold;
         if !change.wanted.contains(&name) {
             continue;
         }
         let may_expose = !change.hashed.contains(&name)
             && possible.iter().any(|number| present.protected.contains(number));
-        if can_send(&relevant, &possible, name) && !may_expose {
+        if can_send(&relevant, &possible, name) && !may_expose && !may_withhold {
             names.push(name.to_owned());
             continue;
         }
@@ -200,7 +202,8 @@ fn can_send(approvals: &RelevantApprovals<'_>, possible: &[i16], name: &str) -> 
 }
 
 /// The start of sentence 3: returns the table's present columns that have a `wanted` name, and that
-/// the latest approval lacks under that name.
+/// the latest approval lacks under that name. A former key's name is wanted even if it now belongs
+/// to a hidden column, for which no approval would ever come.
 fn list_waiting(
     approvals: &Approvals,
     wanted: &[&str],
@@ -210,7 +213,8 @@ fn list_waiting(
     for (number, column) in &present.columns {
         let name = column.name.as_str();
         let approved_name = approvals.latest().and_then(|last| last.find_approved_name(*number));
-        if column.is_published && wanted.contains(&name) && approved_name != Some(name) {
+        let is_sent = column.is_published && column.is_wanted;
+        if is_sent && wanted.contains(&name) && approved_name != Some(name) {
             waiting.insert((*number, column.name.clone()));
         }
     }

@@ -85,3 +85,31 @@ async fn a_public_value_that_is_hidden_for_its_former_name_arrives_in_a_snapshot
     let expected = json!({ "id": 2, "note": "public", "contact": "second" });
     while consumer.take(1).await[0]["after"] != expected {}
 }
+
+#[tokio::test]
+async fn a_public_key_whose_name_goes_to_a_private_column_leaves_no_wrong_row_in_the_copy() {
+    let entry = || TableConfig::new("public.person");
+    for later in [entry().hide(texts(&["id"])), entry().hash(texts(&["id"]))] {
+        let fixture = Fixture::new(&format!("{TABLE}; {INSERT}")).await;
+        let mut consumer = fixture.start(configure_hashing(&["email"])).await;
+        consumer.take(1).await;
+        consumer.finish_snapshots().await;
+        consumer.kill();
+        for statement in [
+            "DELETE FROM person",
+            "INSERT INTO person VALUES (2, 'PRIVATE', 'later')",
+            "ALTER TABLE person RENAME id TO person_id",
+            "ALTER TABLE person RENAME email TO id",
+        ] {
+            fixture.sql.run(statement).await;
+        }
+        consumer.source.set_tables(configure([later]).tables).unwrap();
+        consumer.source.prepare().await.unwrap();
+
+        // A delete with a hashed key would match no row of the copy, so the copy is built anew.
+        let events = consumer.take(2).await;
+        assert_eq!([&events[0]["op"], &events[1]["op"]], ["truncate", "read"], "{events:?}");
+        assert_eq!(events[1]["after"]["person_id"], 2);
+        assert!(!events[1].to_string().contains("PRIVATE"), "{events:?}");
+    }
+}
