@@ -15,6 +15,13 @@ use crate::publication::selection::ChosenTable;
 use crate::shared::RuleContext;
 use crate::table::row_key::has_old_rows;
 
+/// Says why a column is hidden on a guess, and how to decide about it. An edit of a pattern would
+/// change other tables too, and a new entry without the pattern's settings would protect less.
+pub(crate) const GUESS_REMEDY: &str = "it may be a hidden or hashed column under a new name; in \
+    the table's own entry, add it to `hide`, or list all columns to send in `columns`; if the \
+    table has no entry of its own, first copy the matching entry with its `hash` and all other \
+    settings, and put the copy above it; then run postrider init and postrider reload";
+
 /// One table that the settings match, and how it is published.
 pub(crate) struct MatchedTable {
     pub(crate) info: TableInfo,
@@ -155,10 +162,7 @@ fn find_sufficient_publication(
 }
 
 pub(super) fn describe_withheld(column: &str) -> String {
-    format!(
-        "the publication keeps column {column:?} back, because it may be a hidden column under a \
-         new name; add it to `hide`, or name it in `columns` to send it; then run postrider init"
-    )
+    format!("the publication keeps column {column:?} back, because {GUESS_REMEDY}")
 }
 
 fn describe_owner(info: &TableInfo) -> String {

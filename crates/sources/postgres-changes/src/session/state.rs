@@ -129,6 +129,14 @@ impl TableSchema {
         self.columns.iter().filter(|(name, ..)| self.key.contains(name))
     }
 
+    /// Returns whether this schema sends a column that `old` hid as a possibly renamed one.
+    pub(crate) fn sends_suspect_of(&self, old: &Self) -> bool {
+        let sends = |schema: &Self, name| schema.columns.iter().any(|(sent, ..)| sent == name);
+        let mut cleared =
+            old.maybe_renamed.iter().filter(|name| !self.maybe_renamed.contains(name));
+        cleared.any(|name| sends(self, name) && !sends(old, name))
+    }
+
     /// Returns whether a consumer can see no difference between the two schemas.
     pub(crate) fn is_like(&self, other: &Self) -> bool {
         self.name == other.name && self.columns == other.columns && self.has_same_key(other)
@@ -197,7 +205,7 @@ impl TableState {
         }
     }
 
-    fn has_new_job(&self, filter: Option<&str>) -> bool {
+    pub(crate) fn has_new_job(&self, filter: Option<&str>) -> bool {
         let covers = |job: &SnapshotJob| job.filter.is_none() || job.filter.as_deref() == filter;
         self.jobs.iter().any(|job| job.step == SnapshotStep::Begin && covers(job))
     }

@@ -88,6 +88,11 @@ impl Stream<'_> {
             let needs_rows = table.rule.find_deletes || old.key.is_empty();
             needs_snapshot |= needs_rows && config.snapshot != SnapshotMode::Never;
         }
+        // The rows that were sent while a column was a suspect lack its value.
+        if table.schema.sends_suspect_of(old) && !state.has_new_job(None) {
+            state.mark_stale("a column was hidden as a possibly renamed one, and is now sent");
+            needs_snapshot |= config.snapshot != SnapshotMode::Never;
+        }
         if needs_snapshot {
             self.snapshots.restart(table.id, state, false);
             // Poll now. The catalog shows this change too, and a poll after the snapshot would

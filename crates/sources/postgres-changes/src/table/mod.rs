@@ -13,7 +13,7 @@ mod json;
 pub(crate) mod key_form;
 pub(crate) mod names;
 mod op;
-mod renames;
+pub(crate) mod renames;
 pub(crate) mod row_key;
 pub(crate) mod topics;
 

@@ -57,6 +57,23 @@ pub(super) fn list_maybe_renamed(
     suspects
 }
 
+/// Returns the columns that `rule` asks for, and that `sent` hides on a guess alone.
+pub(crate) fn list_guessed<'a>(
+    present: &'a [ColumnInfo],
+    rule: &TableConfig,
+    sent: &TableSchema,
+) -> Vec<&'a String> {
+    // A rule with `columns` has decided about every column.
+    if !rule.columns.is_empty() {
+        return Vec::new();
+    }
+    let numbers = list_protected_numbers(rule, present, Some(sent));
+    let is_known = |column: &ColumnInfo| numbers.iter().any(|(number, _)| *number == column.number);
+    let guessed =
+        present.iter().filter(|one| sent.maybe_renamed.contains(&one.name) && !is_known(one));
+    guessed.map(|column| &column.name).collect()
+}
+
 /// Returns the names that the columns in `numbers` may have in `relation`.
 fn list_names_by_number<'a>(
     relation: &Relation,

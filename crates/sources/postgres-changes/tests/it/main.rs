@@ -25,5 +25,6 @@ mod snapshot;
 mod snapshot_tables;
 mod strict;
 mod support;
+mod suspects;
 mod types;
 mod uncaptured;
