@@ -3,7 +3,7 @@
   <modelVersion>4.0.0</modelVersion>
   <groupId>postrider</groupId>
   <artifactId>postrider-client</artifactId>
-  <version>0.1.3</version>
+  <version>0.2.0</version>
   <description>Appends events to Postrider's outbox in your own transaction, and receives each event once</description>
   <licenses>
     <license><name>MIT</name></license>
