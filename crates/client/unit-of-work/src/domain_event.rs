@@ -34,14 +34,12 @@ pub trait DomainEvent: ToJson {
     /// The topic that the event is sent to.
     const TOPIC: &'static str;
     /// The types under which events are sent. Only an enum has several.
-    #[doc(hidden)]
     const SENT_TYPES: &'static [&'static str] = &[Self::TYPE];
 
     /// Returns the key, such as the order's id. Events with the same key keep their order.
     fn key(&self) -> String;
 
     /// Returns the type under which this event is sent.
-    #[doc(hidden)]
     fn sent_type(&self) -> &'static str {
         Self::TYPE
     }

@@ -15,7 +15,6 @@ mod repository;
 mod unit_of_work;
 
 pub use changes::{Changes, Removal};
-#[doc(hidden)]
 pub use compat::*;
 pub use domain_event::{DomainEvent, EVENT_VERSION, EventOf, ToJson};
 pub use entity::{Entity, PendingEvent, PendingEvents};

@@ -29,7 +29,6 @@ mod faults;
 pub mod fuzzing;
 mod inspect;
 mod management;
-#[doc(hidden)]
 pub mod platform;
 mod refusal;
 mod request;

@@ -19,8 +19,7 @@ pub struct Tally {
     pub parked: u64,
 }
 
-/// One move of a checkpoint, for [`Checkpoints::advance_together`]. Not public API.
-#[doc(hidden)]
+/// One move of a checkpoint, for [`Checkpoints::advance_together`].
 #[derive(Debug, Clone)]
 pub struct Advance {
     /// The lease of the checkpoint's partition.
@@ -112,12 +111,11 @@ pub trait Checkpoints: Send + Sync {
 
     /// Moves a consumer's checkpoints of several partitions in one write, and returns the
     /// partitions whose checkpoint is now at its new position. Each move is fenced by its own
-    /// lease, and all leases have the same group and holder. Not public API.
+    /// lease, and all leases have the same group and holder.
     ///
     /// A store may leave out any move, and must leave out one that [`advance`](Self::advance) would
     /// refuse. The caller repeats such a move alone, which gives the reason. After an error it
     /// repeats all of them. The default implementation leaves out all.
-    #[doc(hidden)]
     async fn advance_together(&self, _: &ConsumerName, _: &[Advance]) -> Result<Vec<PartitionId>> {
         Ok(Vec::new())
     }
@@ -129,14 +127,12 @@ pub trait Checkpoints: Send + Sync {
     }
 
     /// Describes each possible loss of events that a checkpoint has passed, and that no operator
-    /// has cleared. Only a store that deletes events by their age alone has any. Not public API.
-    #[doc(hidden)]
+    /// has cleared. Only a store that deletes events by their age alone has any.
     async fn list_losses(&self) -> Result<Vec<String>> {
         Ok(Vec::new())
     }
 
-    /// Forgets the consumer's possible losses, and returns whether it had any. Not public API.
-    #[doc(hidden)]
+    /// Forgets the consumer's possible losses, and returns whether it had any.
     async fn clear_losses(&self, _: &ConsumerName) -> Result<bool> {
         Ok(false)
     }
@@ -169,8 +165,7 @@ pub trait Checkpoints: Send + Sync {
     async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool>;
 
     /// Gives the checkpoints and dead letters of `old` to `new`, which must have none. No relay may
-    /// deliver for either. A call that has failed can be repeated. Not public API.
-    #[doc(hidden)]
+    /// deliver for either. A call that has failed can be repeated.
     async fn rename_consumer(&self, _old: &ConsumerName, _new: &ConsumerName) -> Result<()> {
         Err(Error::unsupported("this source cannot rename a consumer").with_remedy("keep its name"))
     }

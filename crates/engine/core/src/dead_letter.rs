@@ -211,8 +211,7 @@ impl Notice {
         }
     }
 
-    /// Formats the notice as the reason of a dead letter that failed at `relay`. Not public API.
-    #[doc(hidden)]
+    /// Formats the notice as the reason of a dead letter that failed at `relay`.
     pub fn to_reason_at(&self, relay: &RelayId) -> String {
         format!("{}{RELAY_MARK}{relay})", self.to_reason())
     }
@@ -328,7 +327,6 @@ pub trait DeadLetters: Send + Sync {
     -> Result<u64>;
 
     /// A deprecated alias of [`blocked_keys`](Self::blocked_keys), for existing callers.
-    #[doc(hidden)]
     #[deprecated(note = "call and implement `blocked_keys`")]
     async fn blocked(
         &self,
@@ -340,7 +338,6 @@ pub trait DeadLetters: Send + Sync {
     }
 
     /// A deprecated alias of [`count_blocking`](Self::count_blocking), for existing callers.
-    #[doc(hidden)]
     #[deprecated(note = "call and implement `count_blocking`")]
     async fn blocking(&self, consumer: &ConsumerName, partition: &PartitionId) -> Result<u64> {
         self.count_blocking(consumer, partition).await
@@ -384,7 +381,6 @@ pub trait DeadLetters: Send + Sync {
     /// Works like [`resolve`](Self::resolve), but leaves the counting to the checkpoint that will
     /// pass these dead letters. Returns how many that checkpoint must count. The default
     /// implementation counts them itself, so a crash before the checkpoint counts them twice.
-    #[doc(hidden)]
     async fn resolve_uncounted(
         &self,
         lease: &HeldLease,

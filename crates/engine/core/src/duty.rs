@@ -3,7 +3,7 @@
 //! Invariant: a steady relay and a single run both take their duties from [`Duty::ALL`], and match
 //! them without a wildcard. So a new duty does not compile until both know what to do for it.
 
-/// One of a relay's periodic duties. Not public API.
+/// One of a relay's periodic duties.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Duty {
     /// Stores which rows the readers of a log have delivered, so that retention may delete them.
@@ -40,7 +40,7 @@ impl Duty {
     }
 }
 
-/// What one turn at a [`Duty`] has achieved. Not public API.
+/// What one turn at a [`Duty`] has achieved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DutyTurn {
     /// Nothing is left to do.

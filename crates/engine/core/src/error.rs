@@ -169,7 +169,6 @@ impl Error {
 
     /// Sets whether a `Throttled` error is about a quota that all of the sink's events share,
     /// rather than about this event or its destination.
-    #[doc(hidden)]
     #[must_use]
     pub fn over_quota(mut self, is_over_quota: bool) -> Self {
         self.is_over_quota = is_over_quota && matches!(self.kind, ErrorKind::Throttled { .. });
@@ -178,14 +177,12 @@ impl Error {
 
     /// Returns whether the error means that the sink as a whole sends faster than its receiver
     /// allows.
-    #[doc(hidden)]
     pub fn is_over_quota(&self) -> bool {
         self.is_over_quota
     }
 
     /// Sets whether receivers commonly give this retryable error for one bad event, as a web
     /// application does with status 500.
-    #[doc(hidden)]
     #[must_use]
     pub fn blaming_event(self, may_blame_event: bool) -> Self {
         Self { may_blame_event, ..self }
@@ -193,7 +190,6 @@ impl Error {
 
     /// Returns whether the event is a likely cause, even if no other event shows that its sink
     /// works.
-    #[doc(hidden)]
     pub fn may_blame_event(&self) -> bool {
         self.may_blame_event || !self.is_retryable()
     }
@@ -230,9 +226,7 @@ impl Error {
         Self::new(ErrorKind::Permanent, context)
     }
 
-    /// Creates a `Permanent` error that reads "key: problem", and blames the setting `key`. Not
-    /// public API.
-    #[doc(hidden)]
+    /// Creates a `Permanent` error that reads "key: problem", and blames the setting `key`.
     pub fn for_setting(key: &'static str, problem: impl fmt::Display) -> Self {
         Self::permanent(format!("{key}: {problem}")).with_key(key)
     }

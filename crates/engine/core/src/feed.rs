@@ -110,8 +110,7 @@ pub trait Feed: Send + Sync {
     }
 
     /// Returns whether a single run must move its checkpoint on towards `reached`, although no
-    /// record lies between, because the next run would pay to read that part again. Not public API.
-    #[doc(hidden)]
+    /// record lies between, because the next run would pay to read that part again.
     fn must_checkpoint(&self, _from: &Position, _reached: &Position, _mark: &Position) -> bool {
         false
     }

@@ -53,7 +53,6 @@ impl<F: Feed + ?Sized + 'static> FeedSource<F> {
 
     /// Reports the duration of each read that returns events to `timer`. Waits and empty polls are
     /// not reported.
-    #[doc(hidden)]
     pub fn with_timer(self, timer: ReadTimer) -> Self {
         Self { timer: Some(timer), ..self }
     }
@@ -61,7 +60,6 @@ impl<F: Feed + ?Sized + 'static> FeedSource<F> {
 
 impl StartFrom {
     /// Returns the position in `feed` after which a reader begins.
-    #[doc(hidden)]
     pub async fn locate<F: Feed + ?Sized>(&self, feed: &F, of: &PartitionId) -> Result<Position> {
         match self {
             Self::Oldest => Ok(Position::START),

@@ -32,8 +32,7 @@ pub struct HistoryRow {
 }
 
 impl HistoryRow {
-    /// Parses the entry, or fails with `Corrupt`. Not public API.
-    #[doc(hidden)]
+    /// Parses the entry, or fails with `Corrupt`.
     pub fn parse(self) -> Result<HistoryEntry> {
         let Self { number, at, text } = self;
         let EntryBody { action, controls, facts } = serde_json::from_str(&text).map_err(|_| {
@@ -98,8 +97,7 @@ pub struct HistoryEntry {
     pub action: Action,
     /// The controls in force after this entry, oldest first.
     pub controls: Vec<ActiveControl>,
-    /// What the writer has recorded for programs, or null. Not public API.
-    #[doc(hidden)]
+    /// What the writer has recorded for programs, or null.
     pub facts: Json,
 }
 
@@ -151,8 +149,7 @@ impl dyn History {
         self.record_with_facts(action, Json::Null, remove, add).await
     }
 
-    /// Works like `record`, and stores [`HistoryEntry::facts`]. Not public API.
-    #[doc(hidden)]
+    /// Works like `record`, and stores [`HistoryEntry::facts`].
     pub async fn record_with_facts(
         &self,
         mut action: Action,

@@ -67,8 +67,7 @@ pub trait LaterEvents: Send + Sync {
 
     /// Returns the ids and due times of a key's first 50 waiting events, earliest first. It reads
     /// only the 10,000 events that are due first, because keys have no index, and it waits for no
-    /// writer. Not public API.
-    #[doc(hidden)]
+    /// writer.
     async fn list_later(&self, _key: &Key) -> Result<Vec<(EventId, Timestamp)>> {
         Err(Error::unsupported("this store finds events for later only by their id"))
     }

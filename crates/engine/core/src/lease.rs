@@ -191,14 +191,11 @@ pub trait Leases: Send + Sync {
     }
 
     /// Returns how often a relay polls while every partition has a holder, and leases last `ttl`.
-    /// Not public API.
-    #[doc(hidden)]
     fn idle_poll_interval(&self, _ttl: Duration) -> Duration {
         self.poll_interval()
     }
 
     /// A deprecated alias of [`poll_interval`](Self::poll_interval), for existing callers.
-    #[doc(hidden)]
     #[deprecated(note = "call and implement `poll_interval`")]
     fn standby(&self) -> Duration {
         self.poll_interval()

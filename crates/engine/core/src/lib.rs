@@ -6,7 +6,6 @@
 //!
 //! Invariant: this crate depends on no store, broker or relay, and every other crate may use it.
 
-#[doc(hidden)]
 pub mod application_codes;
 mod backoff;
 mod checkpoint;
@@ -44,7 +43,6 @@ mod retry;
 mod schema;
 mod secret;
 #[cfg(feature = "signature")]
-#[doc(hidden)]
 pub mod signature;
 mod sink;
 mod source;
@@ -55,7 +53,6 @@ pub mod ulid;
 mod unroutable;
 
 pub use backoff::{Backoff, Retry};
-#[doc(hidden)]
 pub use checkpoint::Advance;
 pub use checkpoint::{Checkpoint, Checkpoints, ConsumerProgress, Tally};
 pub use clock::Clock;
@@ -69,7 +66,6 @@ pub use document::{
     Document, DocumentBatch, DocumentError, DocumentOperation, DocumentPage, DocumentRead,
     DocumentStore, ETag, PageRequest, SavedDocument,
 };
-#[doc(hidden)]
 pub use duty::{Duty, DutyTurn};
 pub use entra::EntraCredential;
 pub use error::{Error, ErrorKind, Result};
@@ -84,28 +80,23 @@ pub use key::Key;
 pub use later::{LaterCounts, LaterEvent, LaterEvents, Moved};
 pub use lease::{Acquired, Epoch, Heartbeat, HeldLease, LeaseInfo, Leases, News, Renewal};
 pub use mover::move_due_events;
-#[doc(hidden)]
 pub use mutex::lock;
 pub use names::{ConsumerName, ContentType, EventType, GroupName, RelayId, Topic};
 pub use partition::{ListedPartition, PartitionId, PartitionState, key_hash};
-#[doc(hidden)]
 pub use plural::pluralise;
 pub use position::Position;
 pub use received::Received;
 pub use record::{Batch, BatchLimit, Entry, Malformed, Record};
 pub use relay_store::RelayStore;
-#[doc(hidden)]
 pub use retention::PruningDelay;
 pub use retention::{Pruned, Retention, RetentionPolicy};
 pub use retry::{Attempt, Jitter, MAX_RETRY_AFTER, OnFailure, Reaction, RetryPolicy, react};
 pub use schema::SchemaOnOpen;
 pub use secret::Secret;
-#[doc(hidden)]
 pub use sink::CallState;
 pub use sink::{Capabilities, Chain, Outcome, Publish, Sink, by_key};
 pub use source::{ReadOutcome, Reader, Recall, Source, StartFrom, Successor};
 pub use timestamp::Timestamp;
-#[doc(hidden)]
 pub use timestamp::format_duration;
 pub use trace::{TRACEPARENT, TRACESTATE, TraceContext};
 pub use unroutable::Unroutable;

@@ -2,8 +2,7 @@
 
 use std::fmt::Display;
 
-/// Writes a count with a noun whose plural ends in `s`: `1 row`, `2 rows`. Not public API.
-#[doc(hidden)]
+/// Writes a count with a noun whose plural ends in `s`: `1 row`, `2 rows`.
 pub fn pluralise(count: impl Display, noun: &str) -> String {
     let count = count.to_string();
     format!("{count} {noun}{}", if count == "1" { "" } else { "s" })

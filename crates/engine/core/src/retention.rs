@@ -31,8 +31,7 @@ pub struct Pruned {
     pub more: bool,
 }
 
-/// Why pruning has kept events that it could have deleted. Not public API.
-#[doc(hidden)]
+/// Why pruning has kept events that it could have deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PruningDelay {
     /// The reason and the remedy, for an operator.
@@ -52,23 +51,19 @@ pub trait Retention: Send + Sync {
     /// `Fenced` if another relay has taken over the lease.
     async fn prune(&self, lease: Option<&HeldLease>, policy: &RetentionPolicy) -> Result<Pruned>;
 
-    /// Returns whether `prune` could delete an event that is older than `keep`. Not public API.
-    #[doc(hidden)]
+    /// Returns whether `prune` could delete an event that is older than `keep`.
     async fn has_prunable(&self, keep: Duration) -> Result<bool> {
         let policy = RetentionPolicy { keep, batch: 1, dry_run: true };
         Ok(self.prune(None, &policy).await?.events > 0)
     }
 
-    /// Says why the last call of `prune` has kept events that it could have deleted, if it did. Not
-    /// public API.
-    #[doc(hidden)]
+    /// Says why the last call of `prune` has kept events that it could have deleted, if it did.
     fn explain_delay(&self) -> Option<PruningDelay> {
         None
     }
 
     /// Returns whether the store holds events up to `horizon` that it will delete later, beyond
-    /// the `counted` ones of a dry run. Not public API.
-    #[doc(hidden)]
+    /// the `counted` ones of a dry run.
     async fn has_hidden_events(&self, horizon: &Position, counted: u64) -> Result<bool> {
         let _ = (horizon, counted);
         Ok(false)

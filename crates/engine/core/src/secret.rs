@@ -33,9 +33,7 @@ impl Secret {
     }
 
     /// Adds the verbatim text of the secret, as it stood in the settings or in its file: before
-    /// variables were filled in, and before the file's content was cleaned up. This is not public
-    /// API.
-    #[doc(hidden)]
+    /// variables were filled in, and before the file's content was cleaned up.
     #[must_use]
     pub fn with_verbatim(self, text: &str) -> Self {
         Self { verbatim: (text != self.text).then(|| text.into()), ..self }
@@ -43,8 +41,7 @@ impl Secret {
 
     /// Returns the text as it stood in the settings or in its file, if that differs from the
     /// secret. Postrider's release 1516d68 used that text as the key for hashed columns, so a
-    /// source that it started still needs the text. This is not public API.
-    #[doc(hidden)]
+    /// source that it started still needs the text.
     pub fn expose_verbatim(&self) -> Option<&str> {
         self.verbatim.as_deref()
     }

@@ -1,4 +1,4 @@
-//! The keys of Standard Webhooks, for the sink and for its receivers. Not public API.
+//! The keys of Standard Webhooks, for the sink and for its receivers.
 //!
 //! Invariant: signatures are compared in constant time, and no key is ever printed.
 

@@ -60,7 +60,6 @@ const SENDING_TIME: Duration = Duration::from_secs(10);
 /// The relay drops this state as soon as it stops delivering the partition, for whatever reason. So
 /// the state may hold events that are still queued in the sink's client library, if dropping the
 /// state keeps the library from sending them.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct CallState(OnceLock<Box<dyn Any + Send + Sync>>);
 
@@ -86,7 +85,6 @@ impl<'a> Publish<'a> {
     }
 
     /// Attaches the state that the sink keeps between its calls for this partition.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_state(mut self, state: &'a CallState) -> Self {
         self.state = Some(state);
@@ -95,13 +93,11 @@ impl<'a> Publish<'a> {
 
     /// Returns the state that the sink keeps between its calls for this partition, or `None` if the
     /// caller has attached no state.
-    #[doc(hidden)]
     pub fn state<T: Any + Default + Send + Sync>(&self) -> Option<&'a T> {
         self.state?.0.get_or_init(|| Box::<T>::default()).downcast_ref()
     }
 
     /// Attaches the counter of [`count_discarded`](Self::count_discarded).
-    #[doc(hidden)]
     #[must_use]
     pub fn with_discarded(self, counter: &'a AtomicU64) -> Self {
         Self { discarded: Some(counter), ..self }
@@ -109,7 +105,6 @@ impl<'a> Publish<'a> {
 
     /// Counts an event that the sink confirms although the broker has not kept it, because the
     /// settings ask for that.
-    #[doc(hidden)]
     pub fn count_discarded(&self) {
         if let Some(counter) = self.discarded {
             counter.fetch_add(1, Ordering::Relaxed);

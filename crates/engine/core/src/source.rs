@@ -105,12 +105,10 @@ pub trait Source: Send + Sync {
         Ok(false)
     }
 
-    /// Takes a single run's turn at a duty that the source does by itself in a steady relay. Not
-    /// public API.
+    /// Takes a single run's turn at a duty that the source does by itself in a steady relay.
     ///
     /// # Errors
     /// `Permanent`, with the remedy, if the duty needs an operator.
-    #[doc(hidden)]
     async fn work_on(&self, duty: Duty) -> Result<DutyTurn> {
         let _ = duty;
         Ok(DutyTurn::Done)
@@ -140,8 +138,7 @@ pub trait Reader: Send {
     fn confirmed(&mut self, position: &Position);
 
     /// Returns whether [`confirmed`](Self::confirmed) does anything. If not, a relay does not
-    /// cancel `next` to call it, which would cost another read. Not public API.
-    #[doc(hidden)]
+    /// cancel `next` to call it, which would cost another read.
     fn needs_confirmations(&self) -> bool {
         true
     }

@@ -24,8 +24,7 @@ impl Timestamp {
         self.0
     }
 
-    /// Reads exactly the form that `Display` writes, which every sink uses. Not public API.
-    #[doc(hidden)]
+    /// Reads exactly the form that `Display` writes, which every sink uses.
     pub fn parse(text: &str) -> Option<Self> {
         let numbers = text.strip_suffix('Z')?.splitn(7, ['-', 'T', ':', '.']);
         let numbers: Option<Vec<u16>> = numbers.map(|digits| digits.parse().ok()).collect();
@@ -96,8 +95,7 @@ fn to_date(days: u64) -> (u64, u64, u64) {
     }
 }
 
-/// Formats a duration roughly: `0s`, `340ms`, `12s`, `5m 3s`, `2h 10m`, `3d 4h`. Not public API.
-#[doc(hidden)]
+/// Formats a duration roughly: `0s`, `340ms`, `12s`, `5m 3s`, `2h 10m`, `3d 4h`.
 pub fn format_duration(duration: Duration) -> String {
     let ms = duration.as_millis();
     let seconds = duration.as_secs();

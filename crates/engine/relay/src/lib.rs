@@ -43,7 +43,6 @@ pub use replay::{Replay, ReplayDetails, ReplayProgress, ReplayReport};
 pub use rules::{RateLimit, SinkRules};
 pub use shared::Shared;
 pub use sinks::RelaySinks;
-#[doc(hidden)]
 pub use status::{AttemptCounts, DeliveryLog, RecentDelivery, STALL_AFTER, StuckEvent};
 pub use status::{Fault, RecentFailure, RelayStatus, SinkSnapshot, SinkState, Snapshot};
 pub use store::retention::RETENTION_LEASE;

@@ -77,8 +77,7 @@ impl Relay {
     }
 
     /// As [`run_once`](Self::run_once). With `has_deadline`, a timer cancels `stop`, so a lack of
-    /// progress does not end the run. Not public API.
-    #[doc(hidden)]
+    /// progress does not end the run.
     pub async fn run_once_with(
         mut self,
         stop: CancellationToken,

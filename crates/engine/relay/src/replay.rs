@@ -258,7 +258,6 @@ impl Replay {
     ///
     /// # Errors
     /// Fails if the dead letters or the rate limit can't be read.
-    #[doc(hidden)]
     pub async fn run_one(
         &self,
         partition: &PartitionId,

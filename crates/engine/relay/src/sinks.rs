@@ -111,7 +111,6 @@ impl RelaySinks {
     }
 
     /// Returns the sink of this name, unless it waits for the one that it replaces.
-    #[doc(hidden)]
     pub fn find(&self, name: &ConsumerName) -> Option<Arc<dyn Sink>> {
         let list = self.list.borrow();
         let entry = list.entries.iter().find(|entry| entry.options.name == *name)?;

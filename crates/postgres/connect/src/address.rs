@@ -59,8 +59,7 @@ pub struct Address {
     /// The `.pgpass` file to read if neither `url` nor `password` has a password.
     pub(crate) password_file: Option<PathBuf>,
     pub(crate) auth: AuthConfig,
-    /// The notices of [`Self::notes`] without the setting's name. Not public API.
-    #[doc(hidden)]
+    /// The notices of [`Self::notes`] without the setting's name.
     pub ignored: Vec<Notice>,
     notes: Vec<Notice>,
 }
@@ -169,7 +168,6 @@ impl Address {
 ///
 /// # Errors
 /// The same as [`Address::parse`].
-#[doc(hidden)]
 pub fn replace_user(text: &str, user: &str) -> Result<String> {
     let mut pairs = translate(&parse_pairs(text)?, &mut Vec::new())?;
     if find_value(&pairs, "dbname").is_none() {
@@ -186,7 +184,6 @@ pub fn replace_user(text: &str, user: &str) -> Result<String> {
 ///
 /// # Errors
 /// The same as [`Address::parse`].
-#[doc(hidden)]
 pub fn replace_database(text: &str, database: &str) -> Result<String> {
     let mut pairs = translate(&parse_pairs(text)?, &mut Vec::new())?;
     pairs.retain(|(key, _)| key != "dbname");

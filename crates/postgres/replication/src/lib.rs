@@ -33,7 +33,6 @@
 mod error;
 mod frames;
 #[cfg(any(test, feature = "fuzzing"))]
-#[doc(hidden)]
 pub mod fuzzing;
 mod login;
 mod lsn;

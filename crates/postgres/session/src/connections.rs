@@ -247,8 +247,7 @@ impl Connections {
     }
 
     /// Runs one statement as [`Self::query`] does, and keeps it prepared. Its plan may then be old,
-    /// so it must not depend on the size of a table. Not public API.
-    #[doc(hidden)]
+    /// so it must not depend on the size of a table.
     pub fn query_often<'a>(
         &'a self,
         action: &'static str,
@@ -299,7 +298,6 @@ impl Connections {
     ///
     /// The search path may be the role's, so `sql` must name the schema of every function, operator
     /// and type. A pooler may have moved to another server, so the answer is only a hint.
-    #[doc(hidden)]
     pub fn query_bare<'a>(
         &'a self,
         action: &'static str,
@@ -455,8 +453,7 @@ impl Connections {
         self.transaction_with(action, SearchPath::Pinned, work).await
     }
 
-    /// Runs statements without parameters in one [`Self::transaction`]. Not public API.
-    #[doc(hidden)]
+    /// Runs statements without parameters in one [`Self::transaction`].
     pub async fn run_batch(&self, action: &'static str, sql: String) -> Result<()> {
         let done = self.transaction(action, move |tx| {
             Box::pin(async move { tx.batch_execute(&sql).await.map_err(failed(action)) })

@@ -86,7 +86,6 @@ impl Connection {
 
     /// Runs a statement and keeps it prepared, which costs one more round trip the first time.
     /// Behind a pooler, where other clients use the same session, nothing is kept.
-    #[doc(hidden)]
     pub fn query_prepared<'a>(
         &'a self,
         sql: &'a str,

@@ -36,7 +36,6 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::admin::{Listener, Readiness};
-#[doc(hidden)]
 pub use self::demo::{Demo, DemoButton};
 pub use self::handle::Handle;
 use self::site::Site;
@@ -81,7 +80,6 @@ pub fn router(handle: impl Into<Handle>, metrics: Metrics) -> Result<Router> {
 }
 
 /// Returns the routes for an admin listener. Only `postrider demo` passes a value for `demo`.
-#[doc(hidden)]
 pub fn build_router(
     tasks: &mut JoinSet<()>,
     handle: impl Into<Handle>,

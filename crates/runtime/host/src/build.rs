@@ -1,4 +1,4 @@
-//! The version and the commit of this build. Not public API.
+//! The version and the commit of this build.
 
 use std::sync::OnceLock;
 

@@ -15,7 +15,6 @@ use crate::config::Config;
 use crate::error::{SourceContext, Usage};
 use crate::history_format::format_tables_suffix;
 use crate::rename::is_rename_guard;
-#[doc(hidden)]
 pub use crate::unreadable::Unreadable;
 
 /// The maximum number of skip controls that are stored for relays to obey when they reach the
@@ -56,7 +55,6 @@ pub enum SettleAction {
 
 impl SettleAction {
     /// Returns the states of the dead letters that the action changes.
-    #[doc(hidden)]
     pub fn list_states(self) -> &'static [DeadLetterState] {
         use DeadLetterState::{Parked, Requeued, Skipped, Waiting};
         match self {
@@ -98,7 +96,6 @@ impl<'a> Operator<'a> {
     }
 
     /// Returns the controls that [`pause`](Self::pause) would set.
-    #[doc(hidden)]
     pub async fn plan_pause(&self, scope: &Scope) -> Result<Vec<Control>> {
         let mut controls = Vec::new();
         for sink in self.select_sinks(scope.sink.as_ref()).await? {
@@ -115,7 +112,6 @@ impl<'a> Operator<'a> {
     }
 
     /// Returns the pauses that [`resume`](Self::resume) would remove.
-    #[doc(hidden)]
     pub async fn plan_resume(&self, scope: &Scope) -> Result<Vec<Control>> {
         let mut controls = self.list_controls().await?;
         // Under its former name, a renamed sink would send all events again.
@@ -267,7 +263,6 @@ impl<'a> Operator<'a> {
     }
 
     /// Returns how many dead letters [`settle`](Self::settle) would change.
-    #[doc(hidden)]
     pub async fn plan_settle(
         &self,
         settle: SettleAction,
@@ -285,8 +280,7 @@ impl<'a> Operator<'a> {
     }
 
     /// Finds the dead letters that [`settle`](Self::settle) leaves as they are, because they are
-    /// unreadable. Not public API.
-    #[doc(hidden)]
+    /// unreadable.
     pub async fn find_unreadable(
         &self,
         settle: SettleAction,
@@ -421,7 +415,6 @@ pub fn describe_control(active: &ActiveControl) -> Option<Notice> {
 }
 
 /// As [`describe_control`], for the route or member that [`Config::format_selection`] names.
-#[doc(hidden)]
 pub fn describe_pause(active: &ActiveControl, selection: &str) -> Option<Notice> {
     let control = &active.control;
     let origin = active.describe_origin();

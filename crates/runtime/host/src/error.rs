@@ -44,8 +44,7 @@ fn is_not_ready(error: &Error) -> bool {
     }
 }
 
-/// Returns the error and its causes as one line, with its code. Not public API.
-#[doc(hidden)]
+/// Returns the error and its causes as one line, with its code.
 pub fn to_notice(error: &anyhow::Error) -> Notice {
     Notice { code: find_code(error), text: format!("{error:#}") }
 }

@@ -19,8 +19,7 @@ pub(crate) const RELOADED_PARTLY: &str = "reloaded partly";
 /// The history's verb for a reload that failed, and so changed nothing.
 pub(crate) const RELOAD_FAILED: &str = "reload failed";
 
-/// What a relay runs, stored as `version V, configuration C`. Not public API.
-#[doc(hidden)]
+/// What a relay runs, stored as `version V, configuration C`.
 pub struct RelaySetup {
     /// The program's version, with its commit if that is known.
     pub version: String,

@@ -6,37 +6,30 @@
 //! This crate loads the file, delivers, obeys controls, reloads and reports readiness. It knows no
 //! adapter by name, prints nothing and handles no signal.
 
-#[doc(hidden)]
 pub mod build;
 mod bulletin;
 pub mod config;
 pub mod control;
 pub mod error;
-#[doc(hidden)]
 pub mod first_checkpoints;
 pub mod fleet;
 mod gauges;
 mod handle;
-#[doc(hidden)]
 pub mod health;
 mod history_format;
 mod local_metrics;
-#[doc(hidden)]
 pub mod owner;
 pub mod partitions;
-#[doc(hidden)]
 pub mod plan;
 mod platform;
 pub mod progress;
 mod reason;
 pub mod reload;
-#[doc(hidden)]
 pub mod rename;
 pub mod replay;
 mod route;
 mod running;
 pub mod serve;
-#[doc(hidden)]
 pub mod setups;
 pub mod stand_in;
 mod start;
@@ -49,6 +42,5 @@ pub use handle::RouteHandle;
 pub use reason::Reason;
 pub use route::{Route, run_routes};
 pub use running::{ProgressSnapshot, RunningRelay, StartResult};
-#[doc(hidden)]
 pub use start::is_same_process;
 pub use start::{Observer, RouteOptions, build_relay, open, open_unchecked, open_with};

@@ -102,7 +102,6 @@ pub(crate) fn describe_stray(
 
 /// Describes each consumer whose filter has dropped many events and let none through. That may be
 /// intended, so the notices are advice and not warnings.
-#[doc(hidden)]
 pub fn describe_idle_filters(
     progress: &[ConsumerProgress],
     filtered: &BTreeMap<ConsumerName, u64>,
@@ -232,8 +231,7 @@ impl Progress {
     }
 
     /// Reads what the live relays run, if that can explain or cause a warning. An error gives no
-    /// setups, because the caller's other reads report a failing database. Not public API.
-    #[doc(hidden)]
+    /// setups, because the caller's other reads report a failing database.
     pub async fn read_setups(&self, opened: &OpenSource, config: &Config) -> Setups {
         let has_strays = self.consumers.iter().any(|row| !config.has_consumer(&row.consumer));
         if self.relays.is_empty() && !has_strays {
@@ -242,9 +240,7 @@ impl Progress {
         Setups::read(opened, &self.group, has_strays).await.unwrap_or_default()
     }
 
-    /// Works like [`list_warnings`](Self::list_warnings), and knows what the live relays run. Not
-    /// public API.
-    #[doc(hidden)]
+    /// Works like [`list_warnings`](Self::list_warnings), and knows what the live relays run.
     pub fn find_warnings(
         &self,
         config: &Config,
@@ -297,8 +293,7 @@ impl Progress {
     }
 
     /// Returns whether [`list_warnings`](Self::list_warnings) calls this consumer stalled, if no
-    /// failure explains it. Not public API.
-    #[doc(hidden)]
+    /// failure explains it.
     pub fn is_stalled(&self, name: &ConsumerName, total: &Total, config: &Config) -> bool {
         !self.is_paused_where_pending(name)
             && (self.is_stale(name, total, config) || self.describe_stall(name, config).is_some())

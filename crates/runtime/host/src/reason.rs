@@ -21,11 +21,9 @@ pub struct Reason {
     /// What is wrong. For a sink, the text also has the sink's hosts, the failure's start and the
     /// number of waiting events.
     pub text: String,
-    /// The relays that have the fault. Not public API.
-    #[doc(hidden)]
+    /// The relays that have the fault.
     pub relays: Vec<String>,
-    /// The events that are the likely cause. The text names the first. Not public API.
-    #[doc(hidden)]
+    /// The events that are the likely cause. The text names the first.
     pub stuck: Vec<StuckEvent>,
     /// The command that gives the first of those events up.
     pub(crate) skip: Option<String>,
@@ -71,20 +69,17 @@ impl Reason {
         [codes::RETENTION_STALLED, codes::RETENTION_BEHIND].contains(&self.effect)
     }
 
-    /// Returns whether one event is at fault, and its sink confirms others. Not public API.
-    #[doc(hidden)]
+    /// Returns whether one event is at fault, and its sink confirms others.
     pub fn is_of_event(&self) -> bool {
         self.effect == codes::EVENT_STUCK
     }
 
-    /// Returns whether `code` explains the fault, and has its remedy. Not public API.
-    #[doc(hidden)]
+    /// Returns whether `code` explains the fault, and has its remedy.
     pub fn is_explained(&self) -> bool {
         self.code != self.effect || self.is_of_retention()
     }
 
-    /// Returns what to do about the fault. Not public API.
-    #[doc(hidden)]
+    /// Returns what to do about the fault.
     pub fn describe_remedy(&self) -> String {
         let cure = if self.is_explained() { self.code.remedy } else { "correct the cause" };
         if let Some(skip) = &self.skip {

@@ -1,4 +1,4 @@
-//! Gives a sink's checkpoints, dead letters and pauses to a new name. Not public API.
+//! Gives a sink's checkpoints, dead letters and pauses to a new name.
 //!
 //! Invariant: the former name is paused before anything moves, and stays paused. So a relay that
 //! still has the old file, of any release, sends nothing again. Every step can be repeated.

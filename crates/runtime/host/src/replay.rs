@@ -30,7 +30,6 @@ pub fn warn_of_dropping(sink: &SinkConfig, remedy: &str) -> Option<String> {
 ///
 /// # Errors
 /// When the database fails, or an open transaction holds back committed events for too long.
-#[doc(hidden)]
 pub async fn find_end(opened: &OpenSource) -> Result<Position> {
     let partitions = match opened.feed.whole() {
         Some(whole) => vec![whole],

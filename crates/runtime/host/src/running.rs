@@ -79,15 +79,13 @@ impl RunningRelay {
         Self { id, status, opened, progress, log, labels, peers, setups, attention, any_parked }
     }
 
-    /// Returns the faults of the group's other relays, from memory. Not public API.
-    #[doc(hidden)]
+    /// Returns the faults of the group's other relays, from memory.
     pub fn list_peer_reasons(&self) -> Vec<Reason> {
         let peers = self.peers.borrow();
         peers.iter().flat_map(|peer| &peer.faults).map(|(reason, _)| reason.clone()).collect()
     }
 
-    /// Returns the progress from memory, which has neither leases nor relays. Not public API.
-    #[doc(hidden)]
+    /// Returns the progress from memory, which has neither leases nor relays.
     pub fn recall_progress(&self, group: &GroupName, any_parked: bool) -> Progress {
         let ProgressSnapshot { at, rows, filtered, later, .. } = self.progress.borrow().clone();
         Progress {

@@ -1,5 +1,4 @@
-//! What relays have recorded in the history about their sinks, and where live relays conflict. Not
-//! public API.
+//! What relays have recorded in the history about their sinks, and where live relays conflict.
 //!
 //! Invariant: nothing here writes. A relay that has recorded no sinks, such as one of 0.1.2,
 //! conflicts with none.

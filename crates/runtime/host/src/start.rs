@@ -41,8 +41,7 @@ pub struct RouteOptions {
     pub wait: bool,
     /// Replaces `listen` of `[admin]`.
     pub admin: Option<SocketAddr>,
-    /// Whether a timer ends a single run, which then never gives up by itself. Not public API.
-    #[doc(hidden)]
+    /// Whether a timer ends a single run, which then never gives up by itself.
     pub has_deadline: bool,
     pub(crate) shared: Option<Shared>,
     /// Whether the route is a fleet's member. A member starts at each wake, so its start is neither
@@ -108,7 +107,6 @@ pub async fn open_with(config: &Config, schema: SchemaOnOpen) -> Result<OpenSour
 ///
 /// # Errors
 /// When the source cannot be used. The error is marked as [`NotReady`].
-#[doc(hidden)]
 pub async fn open_unchecked(config: &Config, schema: SchemaOnOpen) -> Result<OpenSource> {
     let source = &config.source;
     let shown = source.adapter.describe(&source.section);
@@ -232,8 +230,7 @@ pub(crate) fn generate_relay_id() -> Result<RelayId> {
 }
 
 /// Returns whether two relay ids have the same host name and process id. A fleet's relay has one id
-/// in the control database, and a new one for each run of a member. Not public API.
-#[doc(hidden)]
+/// in the control database, and a new one for each run of a member.
 pub fn is_same_process(one: &str, other: &str) -> bool {
     let [one, other] = [one, other].map(|id| id.rsplit_once('-').map(|(process, _)| process));
     one.is_some() && one == other

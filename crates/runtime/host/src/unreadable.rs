@@ -6,8 +6,7 @@ use postrider_core::{DeadLetterFilter, DeadLetterId, DeadLetters, Result};
 /// The dead letters in one read, which leaves out their payloads.
 const PAGE: usize = 1_000;
 
-/// The unreadable dead letters that a requeue selects. Not public API.
-#[doc(hidden)]
+/// The unreadable dead letters that a requeue selects.
 #[derive(Debug, Default)]
 pub struct Unreadable {
     /// How many there are.

@@ -51,23 +51,18 @@ pub static KINDS: Kinds = Kinds {
 /// The kind of a source that is given only as a path, as with `--source PATH`.
 pub const FILE_KIND: &str = "sqlite";
 
-/// Returns the profile of a kind of sink, if this build has its adapter. Not public API.
-#[doc(hidden)]
+/// Returns the profile of a kind of sink, if this build has its adapter.
 pub fn find_sink_profile(name: &str) -> Option<SinkProfile> {
     KINDS.sinks.iter().find(|kind| kind.name == name)?.adapter?.profile()
 }
 
-/// Returns a kind's `messaging.system` in traces. A program's own kind keeps its name. Not public
-/// API.
-#[doc(hidden)]
+/// Returns a kind's `messaging.system` in traces. A program's own kind keeps its name.
 pub fn name_messaging_system(kind: &str) -> &str {
     let declared = find_sink_profile(kind).map(|profile| profile.messaging_system);
     declared.or_else(|| absent::find_messaging_system(kind)).unwrap_or(kind)
 }
 
 /// Returns each form of a sink's address with its kind, also for the kinds that this build lacks.
-/// Not public API.
-#[doc(hidden)]
 pub fn list_address_forms() -> Vec<(AddressForm, &'static str)> {
     let mut all = Vec::new();
     for Kind { name, .. } in KINDS.sinks {

@@ -26,5 +26,4 @@ mod watch;
 
 pub use config::{ReaderConfig, ServeConfig};
 pub use server::FeedServer;
-#[doc(hidden)]
 pub use syntax::find_foreign_syntax;

@@ -120,14 +120,12 @@ fn build_lines(format: &LogFormat) -> Box<dyn Layer<Registry> + Send + Sync> {
 }
 
 /// Chooses the format of [`report_error`]. [`start`] does so too.
-#[doc(hidden)]
 pub fn set_error_format(format: &LogFormat) {
     HAS_JSON_ERRORS.store(*format == LogFormat::Json, Ordering::Relaxed);
 }
 
 /// Writes the error that ends a command: as one line if the log is JSON, and otherwise as `text`,
 /// which must be escaped and end with a line break.
-#[doc(hidden)]
 pub fn report_error(error: &anyhow::Error, text: &str) {
     if !HAS_JSON_ERRORS.load(Ordering::Relaxed) {
         let _ = Stderr::new(&LogFormat::Text).write_all(text.as_bytes());

@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use crate::JsonlConfig;
 
-#[doc(hidden)]
 impl JsonlConfig {
     #[deprecated(note = "renamed to `new`")]
     pub fn file(path: impl Into<PathBuf>) -> Self {

@@ -4,7 +4,6 @@ use postrider_settings::SinkSettings;
 
 use crate::NatsConfig;
 
-#[doc(hidden)]
 impl NatsConfig {
     #[deprecated(note = "use `SinkSettings::check_beside`")]
     pub fn may_share_a_stream(&self, other: &Self) -> bool {

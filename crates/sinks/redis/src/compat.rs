@@ -4,7 +4,6 @@ use postrider_settings::SinkSettings;
 
 use crate::RedisConfig;
 
-#[doc(hidden)]
 impl RedisConfig {
     #[deprecated(note = "use `SinkSettings::check_beside`")]
     pub fn meets(&self, other: &Self) -> bool {

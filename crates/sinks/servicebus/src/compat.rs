@@ -1,5 +1,4 @@
 //! Names of earlier releases, so that programs written against them still compile.
 
-#[doc(hidden)]
 #[deprecated(note = "use `Token::from_jwt`")]
 pub const JWT: &str = crate::token::JWT;

@@ -26,7 +26,6 @@ mod unconfirmed;
 mod websocket;
 mod worker;
 
-#[doc(hidden)]
 pub use compat::*;
 pub use config::{Auth, LongKeys, ServiceBusConfig, Transport};
 pub use encode::{KEY_PROPERTY, TOPIC_PROPERTY};

@@ -28,7 +28,6 @@ pub struct Token {
     /// The token itself.
     pub text: Secret,
     /// The token's type: a JWT or a shared access signature.
-    #[doc(hidden)]
     pub kind: &'static str,
     /// When the token expires. With `None`, the sink never renews the token.
     pub expires_at: Option<Timestamp>,

@@ -184,7 +184,6 @@ impl PostgresChanges {
 
     /// Does what [`approve_tables`](Self::approve_tables) does, and first calls `report` with each
     /// table and the columns that it approves.
-    #[doc(hidden)]
     pub fn approve<'a>(
         &'a self,
         tables: &'a [String],

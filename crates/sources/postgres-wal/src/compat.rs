@@ -12,7 +12,6 @@ use postrider_core::{
 
 use crate::{MirrorReport, PostgresWal};
 
-#[doc(hidden)]
 impl PostgresWal {
     #[deprecated(note = "use `mirrors`")]
     pub async fn mirror(&self) -> Option<MirrorReport> {
@@ -28,7 +27,6 @@ impl PostgresWal {
 /// Implements a trait by calling the store, so that `Arc<PostgresWal>` converts to a `RelayStore`.
 macro_rules! delegate {
     ($name:ident { $($method:ident($($arg:ident: $ty:ty),*) -> $out:ty;)* } $($own:tt)*) => {
-        #[doc(hidden)]
         #[async_trait]
         impl $name for PostgresWal {
             $(async fn $method(&self, $($arg: $ty),*) -> Result<$out> {

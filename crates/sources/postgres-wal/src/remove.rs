@@ -56,11 +56,10 @@ WHERE slot_name = ANY (string_to_array(current_setting('postrider.slots'), ' '))
     AND plugin = 'pgoutput' AND database = current_database() AND NOT temporary;
 ";
 
-/// Prepares the removal of an outbox with its slot and its publication. Not public API.
+/// Prepares the removal of an outbox with its slot and its publication.
 ///
 /// # Errors
 /// `Permanent` for invalid options.
-#[doc(hidden)]
 pub fn prepare_removal(options: &PostgresConfig, wal: &WalConfig) -> Result<Removal> {
     let names = build_names(options);
     let wal = wal.clone().validate(names.outbox())?;

@@ -6,7 +6,6 @@ use postrider_core::{Error, EventId, NewEvent, Result};
 
 use crate::{CosmosStore, CosmosTransaction, Numbering};
 
-#[doc(hidden)]
 impl CosmosStore {
     #[deprecated(note = "use `outbox().append` with a `CosmosTransaction`")]
     pub fn append(

@@ -52,7 +52,6 @@ use crate::leases::document::RelayDocument;
 pub use append::{CosmosTransaction, Numbering, Outbox};
 pub use azure_data_cosmos;
 pub use client::imds::restart_without_imds;
-#[doc(hidden)]
 pub use compat::*;
 pub use config::{Auth, CosmosConfig};
 pub use error::cosmos_error;

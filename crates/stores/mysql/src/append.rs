@@ -29,14 +29,12 @@ const SLOTS_PER_CALL: u32 = 512;
 /// Appends events in the caller's transaction. It holds no connection.
 ///
 /// New code uses `postrider_app::Outbox` instead.
-#[doc(hidden)]
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Outbox;
 
 impl MySqlStore {
     /// Returns the handle for appending events.
-    #[doc(hidden)]
     pub fn outbox(&self) -> Outbox {
         Outbox
     }

@@ -28,7 +28,6 @@ mod sealed {
 }
 
 /// A transaction of `mysql_async` or `sqlx`, or a connection on which one is open.
-#[doc(hidden)]
 pub trait OutboxTransaction: Call {}
 
 impl Argument {

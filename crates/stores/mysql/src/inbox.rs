@@ -20,7 +20,6 @@ const ACTION: &str = "mark the event as handled";
 /// An inbox in the same database as the handler's own tables.
 ///
 /// New code uses `postrider_app::Inbox` instead.
-#[doc(hidden)]
 #[derive(Debug, Clone)]
 pub struct MySqlInbox {
     store: MySqlStore,

@@ -88,7 +88,6 @@ const FILTERED: &str = "SELECT consumer, sum(filtered)::bigint FROM {schema}.che
     WHERE outbox = {outbox_text} AND filtered > 0 GROUP BY 1";
 
 /// Expands to the eight columns of the checkpoint `c` that `parse_progress` reads.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! __progress_columns {
     () => {

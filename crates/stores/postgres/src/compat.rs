@@ -8,11 +8,9 @@ use tokio_postgres::Transaction;
 
 use crate::{PostgresConfig, PostgresStore};
 
-#[doc(hidden)]
 #[deprecated(note = "renamed to `PostgresConfig`")]
 pub type PostgresOptions = PostgresConfig;
 
-#[doc(hidden)]
 impl PostgresConfig {
     #[deprecated(note = "use `tls(TlsConfig::new().ca_file(file))`")]
     #[must_use]
@@ -22,7 +20,6 @@ impl PostgresConfig {
     }
 }
 
-#[doc(hidden)]
 impl PostgresStore {
     #[deprecated(note = "use `outbox().append_with`")]
     pub async fn append(
@@ -36,7 +33,6 @@ impl PostgresStore {
 }
 
 #[cfg(feature = "sqlx")]
-#[doc(hidden)]
 impl crate::Outbox {
     #[deprecated(note = "use `append`")]
     pub async fn append_sqlx(

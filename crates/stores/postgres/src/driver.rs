@@ -12,9 +12,7 @@ use deadpool_postgres::StatementCache;
     message = "`{Self}` is not a reference to an open PostgreSQL transaction",
     note = "begin a transaction and pass `&mut tx`; `sqlx` needs the feature `postgres-sqlx`"
 )]
-#[doc(hidden)]
 pub trait OutboxTransaction<'a> {
-    #[doc(hidden)]
     fn into_driver(self) -> Driver<'a>;
 }
 

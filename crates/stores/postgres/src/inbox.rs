@@ -125,7 +125,6 @@ impl InboxRows for Rows<'_> {
 /// An inbox in the same database as the handler's own tables.
 ///
 /// New code uses `postrider_app::Inbox` instead.
-#[doc(hidden)]
 #[derive(Debug, Clone)]
 pub struct PostgresInbox {
     store: PostgresStore,

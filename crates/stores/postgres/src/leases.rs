@@ -26,7 +26,6 @@ use crate::PostgresStore;
 /// `FOR SHARE` waits for a take-over in progress and then checks the row again, whatever the
 /// statement's snapshot shows. A later take-over has to wait until the write has committed. A
 /// shared lock is enough, and lets the sinks of one partition write at the same time.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! __fence {
     () => {

@@ -56,7 +56,6 @@ use futures_util::future::BoxFuture;
 use postrider_core::Result;
 use postrider_postgres_session::{Connections, select_bounded_event};
 
-#[doc(hidden)]
 pub use compat::*;
 pub use config::{MAX_OUTBOX_NAME_BYTES, MAX_SCHEMA_NAME_BYTES, PayloadType, PostgresConfig};
 pub use deadpool_postgres;

@@ -46,11 +46,10 @@ impl Names {
     }
 
     /// Reads which of Postrider's objects have the suffix `$pr`, because the application has taken
-    /// their usual names. The names of an opened store include these already. Not public API.
+    /// their usual names. The names of an opened store include these already.
     ///
     /// # Errors
     /// `Transient` when the database can't be reached.
-    #[doc(hidden)]
     pub async fn with_substitutes(mut self, connections: &Connections) -> Result<Self> {
         let params = [(&self.schema as _, Type::TEXT)];
         let rows = connections.query("read the tables' names", substitutes::LIST, &params).await?;

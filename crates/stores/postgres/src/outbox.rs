@@ -32,7 +32,6 @@ use crate::names::Names;
 /// ```
 ///
 /// New code uses `postrider_app::Outbox` instead.
-#[doc(hidden)]
 #[derive(Debug, Clone)]
 pub struct Outbox {
     pub(crate) names: Names,
@@ -149,7 +148,6 @@ impl<'a> Driver<'a> {
 
 impl PostgresStore {
     /// Returns a handle to this store's outbox, for appending on other connections.
-    #[doc(hidden)]
     pub fn outbox(&self) -> Outbox {
         Outbox { names: self.inner.names.clone(), keeps_prepared: false }
     }

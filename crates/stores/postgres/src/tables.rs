@@ -55,8 +55,7 @@ impl Database {
         self.0.query(action, sql, params).await
     }
 
-    /// Like [`Self::query`], and keeps the statement prepared. Not public API.
-    #[doc(hidden)]
+    /// Like [`Self::query`], and keeps the statement prepared.
     pub async fn query_often(
         &self,
         action: &'static str,
@@ -89,9 +88,7 @@ impl Database {
         self.0.query_under_with(action, lease, sql, params, Frequency::Often).await
     }
 
-    /// Refuses a schema that has only the outbox, and so lacks the tables of the log's readers. Not
-    /// public API.
-    #[doc(hidden)]
+    /// Refuses a schema that has only the outbox, and so lacks the tables of the log's readers.
     pub async fn check_features(&self) -> Result<()> {
         if self.0.has_all_features().await? {
             return Ok(());

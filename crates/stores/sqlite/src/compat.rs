@@ -6,11 +6,9 @@ use rusqlite::Transaction;
 
 use crate::{Outbox, SchemaOnOpen, SqliteConfig, SqliteStore};
 
-#[doc(hidden)]
 #[deprecated(note = "renamed to `SqliteConfig`")]
 pub type SqliteOptions = SqliteConfig;
 
-#[doc(hidden)]
 impl SqliteConfig {
     #[deprecated(note = "renamed to `max_file_size`")]
     #[must_use]
@@ -25,7 +23,6 @@ impl SqliteConfig {
     }
 }
 
-#[doc(hidden)]
 impl SqliteStore {
     #[deprecated(note = "use `outbox().append_with`")]
     pub fn append(
@@ -38,13 +35,11 @@ impl SqliteStore {
     }
 }
 
-#[doc(hidden)]
 #[deprecated(note = "use `Outbox::append`")]
 pub fn append(tx: &Transaction<'_>, events: &[NewEvent]) -> Result<Vec<EventId>> {
     Outbox::default().append(tx, events)
 }
 
-#[doc(hidden)]
 #[deprecated(note = "use `Outbox::append_with`")]
 pub fn append_with(
     tx: &Transaction<'_>,
@@ -54,13 +49,11 @@ pub fn append_with(
     Outbox::default().append_with(tx, events, on_duplicate)
 }
 
-#[doc(hidden)]
 #[deprecated(note = "use `Outbox::first_time`")]
 pub fn first_time(tx: &Transaction<'_>, consumer: &ConsumerName, id: EventId) -> Result<bool> {
     Outbox::default().first_time(tx, consumer, id)
 }
 
-#[doc(hidden)]
 #[cfg(feature = "sqlx")]
 #[deprecated(note = "use `Outbox::append`")]
 pub async fn append_sqlx(
@@ -70,7 +63,6 @@ pub async fn append_sqlx(
     Outbox::default().append(tx, events).await
 }
 
-#[doc(hidden)]
 #[cfg(feature = "sqlx")]
 #[deprecated(note = "use `Outbox::append_with`")]
 pub async fn append_sqlx_with(
@@ -81,7 +73,6 @@ pub async fn append_sqlx_with(
     Outbox::default().append_with(tx, events, on_duplicate).await
 }
 
-#[doc(hidden)]
 #[cfg(feature = "sqlx")]
 #[deprecated(note = "use `Outbox::first_time`")]
 pub async fn first_time_sqlx(

@@ -81,7 +81,6 @@ fn run_now<T>(future: impl Future<Output = T>) -> T {
 /// An inbox in the same database as the handler's own tables.
 ///
 /// New code uses `postrider_app::Inbox` instead.
-#[doc(hidden)]
 #[derive(Debug, Clone)]
 pub struct SqliteInbox {
     store: SqliteStore,

@@ -54,7 +54,6 @@ use postrider_core::{Error, Result};
 use rusqlite::Transaction;
 
 pub use clock::ClockOffset;
-#[doc(hidden)]
 pub use compat::*;
 pub use config::{SqliteConfig, Synchronous};
 pub use error::sqlite_error;

@@ -14,7 +14,6 @@ use crate::transaction::{OutboxTime, OutboxTransaction};
 /// Calls return their result directly with `rusqlite`. With `sqlx`, await them.
 ///
 /// New code uses `postrider_app::Outbox` instead.
-#[doc(hidden)]
 #[derive(Debug, Clone, Default)]
 pub struct Outbox {
     clock: Option<StoreClock>,
@@ -22,7 +21,6 @@ pub struct Outbox {
 
 impl SqliteStore {
     /// Returns this store's outbox. Its events get their times from the store's clock.
-    #[doc(hidden)]
     pub fn outbox(&self) -> Outbox {
         Outbox { clock: Some(self.inner.clock.clone()) }
     }

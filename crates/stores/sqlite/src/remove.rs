@@ -12,8 +12,7 @@ use crate::{SqliteStore, codes};
 
 const ACTION: &str = "remove Postrider's tables";
 
-/// Returns the statements that drop Postrider's tables, views and triggers. Not public API.
-#[doc(hidden)]
+/// Returns the statements that drop Postrider's tables, views and triggers.
 pub fn removal_sql() -> String {
     list_objects().map(|(kind, name)| format!("DROP {kind} IF EXISTS main.{name};\n")).collect()
 }
@@ -67,22 +66,20 @@ fn read_last_seq(tx: &Transaction<'_>) -> Result<i64> {
 }
 
 impl SqliteStore {
-    /// Returns the number of the newest event, or 0. Not public API.
+    /// Returns the number of the newest event, or 0.
     ///
     /// # Errors
     /// When the database can't be read.
-    #[doc(hidden)]
     pub async fn read_last_seq(&self) -> Result<i64> {
         self.read_tx(read_last_seq).await
     }
 
-    /// Drops Postrider's tables with all events. The store is useless afterwards. Not public API.
+    /// Drops Postrider's tables with all events. The store is useless afterwards.
     ///
     /// # Errors
     /// `Permanent` while a relay runs, the tables are newer, or the application has data in them or
     /// an object that depends on them. Also if the newest event is no longer `last_seq`, or if
     /// `last_seq` is given and events still wait for their `not_before` time.
-    #[doc(hidden)]
     pub async fn remove(&self, last_seq: Option<i64>) -> Result<()> {
         let time = self.inner.clock.lease_time();
         self.write_tx(move |tx| {

@@ -13,12 +13,10 @@ use crate::inbox::insert_id;
     message = "`{Self}` is not a reference to an open SQLite transaction",
     note = "begin a transaction and pass `&mut tx`; `sqlx` needs the feature `sqlite-sqlx`"
 )]
-#[doc(hidden)]
 pub trait OutboxTransaction<'a> {
     /// What a call returns: `Result<T>` with `rusqlite`, a future of it with `sqlx`.
     type Output<T: 'a>;
 
-    #[doc(hidden)]
     fn append(
         self,
         events: &'a [NewEvent],
@@ -26,7 +24,6 @@ pub trait OutboxTransaction<'a> {
         now: OutboxTime,
     ) -> Self::Output<Vec<EventId>>;
 
-    #[doc(hidden)]
     fn insert_inbox_id(
         self,
         consumer: &'a ConsumerName,
@@ -34,7 +31,6 @@ pub trait OutboxTransaction<'a> {
         now: OutboxTime,
     ) -> Self::Output<bool>;
 
-    #[doc(hidden)]
     fn cancel(self, id: EventId) -> Self::Output<bool>;
 }
 

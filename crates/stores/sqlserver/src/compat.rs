@@ -6,11 +6,9 @@ pub use postrider_core::{Handled, InboxOptions, OnDuplicate};
 
 use crate::SqlServerConfig;
 
-#[doc(hidden)]
 #[deprecated(note = "renamed to `SqlServerConfig`")]
 pub type SqlServerOptions = SqlServerConfig;
 
-#[doc(hidden)]
 impl SqlServerConfig {
     /// Trusts the authorities in `file` beside the system's.
     #[deprecated(note = "use `tls(TlsConfig::new().ca_file(file).system_roots(true))`")]

@@ -48,7 +48,6 @@ use tiberius::Row;
 use tokio::sync::Notify;
 
 pub use append::Outbox;
-#[doc(hidden)]
 pub use compat::*;
 pub use config::{Auth, MAX_SCHEMA_NAME_CHARS, SqlServerConfig};
 #[cfg(feature = "entra")]

@@ -54,7 +54,6 @@ pub trait WorkFinder: Send + Sync {
     /// Returns the last holder of the lease with this group and partition, or `None` if no holder
     /// is known. A fleet uses it to read the lease whose holder names the member that owns the
     /// outbox.
-    #[doc(hidden)]
     async fn read_holder(&self, _lease: (&str, &str)) -> Result<Option<String>> {
         Ok(None)
     }
@@ -104,7 +103,6 @@ impl FoundWork {
 }
 
 /// A replication slot that nobody reads.
-#[doc(hidden)]
 #[derive(Debug, Clone)]
 pub struct IdleSlot {
     /// The slot's name.
@@ -116,7 +114,6 @@ pub struct IdleSlot {
 }
 
 /// The operations on a whole database server that the commands for a fleet need.
-#[doc(hidden)]
 #[async_trait]
 pub trait ServerAdministration: Send + Sync {
     /// Returns a clone of the source's settings that logs in as `user`, without the previous user's

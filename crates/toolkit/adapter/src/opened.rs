@@ -41,8 +41,7 @@ tokio::task_local! {
 }
 
 /// Returns whether the caller of an [`AdviceFn`] reads the weaknesses. If not, a source may skip
-/// the queries that find them. Not public API.
-#[doc(hidden)]
+/// the queries that find them.
 pub fn are_weaknesses_wanted() -> bool {
     ONLY_PROBLEMS.try_with(|()| ()).is_err()
 }
@@ -151,9 +150,7 @@ impl OpenSource {
         (self.advise)().await
     }
 
-    /// Reads only the problems that need an operator now, which costs the database less. Not public
-    /// API.
-    #[doc(hidden)]
+    /// Reads only the problems that need an operator now, which costs the database less.
     pub async fn read_problems(&self) -> Result<Vec<Notice>> {
         Ok(ONLY_PROBLEMS.scope((), self.read_advice()).await?.attention)
     }

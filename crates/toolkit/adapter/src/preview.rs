@@ -1,7 +1,6 @@
 //! A message as `postrider preview` shows it.
 
-/// What a sink would send for an event. Not public API.
-#[doc(hidden)]
+/// What a sink would send for an event.
 #[derive(Default)]
 pub struct Preview {
     /// Where the message goes, and the protocol's own fields, such as `routing_key`.

@@ -6,12 +6,10 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use postrider_core::{Error, NewEvent, Record, Result, Sink};
 
-/// The start of every probe's name. Eight hexadecimal digits follow. Not public API.
-#[doc(hidden)]
+/// The start of every probe's name. Eight hexadecimal digits follow.
 pub const PROBE_PREFIX: &str = "pr_probe_";
 
-/// The start of the name of a demo's schema or database. Not public API.
-#[doc(hidden)]
+/// The start of the name of a demo's schema or database.
 pub const DEMO_PREFIX: &str = "pr_demo_";
 
 /// The edits that point a `[source]` or `[[sink]]` section of the user's configuration at the

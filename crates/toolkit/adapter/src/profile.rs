@@ -1,12 +1,10 @@
-//! What `postrider config new` and the traces know about a kind of sink. Not public API.
+//! What `postrider config new` and the traces know about a kind of sink.
 
 /// Settings for a new section of the configuration file, each with its value.
-#[doc(hidden)]
 pub type NewSettings = Vec<(&'static str, toml::Value)>;
 
 /// A form of address by which `config new` recognises a kind of sink. Write its texts in lower
 /// case. If an address has the forms of several kinds, the variant that is listed first wins.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AddressForm {
     /// An HTTP URL of a host at AWS, whose name has one of these labels.
@@ -26,7 +24,6 @@ pub enum AddressForm {
 }
 
 /// The facts about a kind of sink that do not depend on any configuration.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy)]
 pub struct SinkProfile {
     /// The spans' `messaging.system`: the name that OpenTelemetry's semantic conventions give to
@@ -48,7 +45,6 @@ pub struct SinkProfile {
 }
 
 /// The sink that `config new` is about to write.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy)]
 pub struct NewSink<'a> {
     /// Whether the address plainly names this host or one in a private network.
@@ -77,7 +73,6 @@ impl SinkProfile {
 }
 
 /// Returns the defaults of a broker's sink that has the setting `names`.
-#[doc(hidden)]
 pub fn keep_names(_: &NewSink<'_>) -> NewSettings {
     vec![("names", "as-given".into())]
 }

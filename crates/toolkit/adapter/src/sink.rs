@@ -43,8 +43,7 @@ impl<K: Declare<Settings: SinkSettings>> BuildSink for K {
 #[async_trait]
 pub trait SinkAdapter: BuildSink {
     /// Returns what `config new` and the traces know about this kind. Each of Postrider's own kinds
-    /// must have a profile. Not public API.
-    #[doc(hidden)]
+    /// must have a profile.
     fn profile(&self) -> Option<SinkProfile> {
         None
     }
@@ -84,15 +83,12 @@ pub trait SinkAdapter: BuildSink {
     }
 
     /// Returns the message that the sink would send for a record. Changes nothing at any server.
-    /// Not public API.
-    #[doc(hidden)]
     async fn preview(&self, _: &Section, _: &Record) -> Result<Preview> {
         Err(Error::unsupported("a sink of this kind has no preview"))
     }
 
     /// Creates the missing destinations for events of these topics, and alters none that exists.
-    /// Returns a sentence for each destination. Not public API.
-    #[doc(hidden)]
+    /// Returns a sentence for each destination.
     async fn create_missing(&self, _: &Section, _: &[Topic]) -> Result<Vec<String>> {
         Ok(vec!["only Kafka's topics and NATS's streams can be created".to_owned()])
     }

@@ -81,8 +81,7 @@ pub trait SourceAdapter: Adapter {
     }
 
     /// Returns the settings of `[relay]` that have another default for this kind, each with that
-    /// default. Not public API.
-    #[doc(hidden)]
+    /// default.
     fn list_relay_defaults(&self) -> &'static [(&'static str, &'static str)] {
         &[]
     }
@@ -136,32 +135,27 @@ pub trait SourceAdapter: Adapter {
         Ok(None)
     }
 
-    /// Returns the script that creates only the inbox. Not public API.
-    #[doc(hidden)]
+    /// Returns the script that creates only the inbox.
     fn format_inbox_script(&self, _section: &Section) -> Result<String> {
         let error = Error::unsupported("this kind of source has no script for an inbox");
         Err(error.with_remedy("name your database with --database"))
     }
 
     /// Returns the script that creates only the outbox and what its relay needs, or `None` if this
-    /// kind has no such script. `is_plain` asks for the form that is meant for a review. Not public
-    /// API.
-    #[doc(hidden)]
+    /// kind has no such script. `is_plain` asks for the form that is meant for a review.
     fn format_outbox_script(&self, _section: &Section, _is_plain: bool) -> Option<Result<String>> {
         None
     }
 
     /// Creates or upgrades the tables, and returns a sentence for each change. With
     /// `is_outbox_only`, a new installation gets only the outbox; otherwise such an installation
-    /// gets the features that it lacks. A kind with one size leaves this to `open`. Not public API.
-    #[doc(hidden)]
+    /// gets the features that it lacks. A kind with one size leaves this to `open`.
     async fn install(&self, _section: &Section, _is_outbox_only: bool) -> Result<Vec<String>> {
         Ok(Vec::new())
     }
 
     /// Rewrites a script so that a database driver can run it. Returns `None` if this kind's
-    /// scripts have no lines that only the database's own client understands. Not public API.
-    #[doc(hidden)]
+    /// scripts have no lines that only the database's own client understands.
     fn rewrite_for_drivers(&self, _script: &str) -> Option<String> {
         None
     }
@@ -192,7 +186,6 @@ pub trait SourceAdapter: Adapter {
     }
 
     /// Returns the operations on the whole database server, if this kind has them.
-    #[doc(hidden)]
     fn administration(&self) -> Option<&'static dyn ServerAdministration> {
         None
     }

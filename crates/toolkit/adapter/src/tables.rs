@@ -28,7 +28,6 @@ pub trait Tables: Send + Sync {
     /// Approves the tables and columns that a relay does not capture until a person runs `init`,
     /// and adds them to the publication. If any `tables` are given, it approves only those. Before
     /// that, it calls `report` with each table and its columns.
-    #[doc(hidden)]
     async fn approve(&self, _tables: &[String], _report: &(dyn Fn(String) + Sync)) -> Result<()> {
         Ok(())
     }

@@ -16,7 +16,6 @@ mod template;
 mod time;
 
 pub use cloud_events::{CloudEvent, Extensions, SPEC_VERSION, STRUCTURED_CONTENT_TYPE};
-#[doc(hidden)]
 pub use composer::{Composed, Composer, HeaderRules, is_tombstone};
 pub use config::{MessageConfig, Names};
 pub use encoder::{Encoder, Encoding};

@@ -14,8 +14,7 @@ pub fn format_rfc3339(time: Timestamp) -> String {
     write_rfc3339(time, &mut [0; 24]).to_owned()
 }
 
-/// Like [`format_rfc3339`], but writes into `buffer` instead of allocating. Not public API.
-#[doc(hidden)]
+/// Like [`format_rfc3339`], but writes into `buffer` instead of allocating.
 pub fn write_rfc3339(time: Timestamp, buffer: &mut [u8; 24]) -> &str {
     let ms = i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
     let time = jiff::Timestamp::from_millisecond(ms).unwrap_or(jiff::Timestamp::MAX);

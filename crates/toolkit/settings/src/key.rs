@@ -208,7 +208,6 @@ impl Key {
 
     /// Returns whether this table holds templates over an event, as the phrase "as templates" in
     /// its description says. `Shape` cannot get a variant for that without breaking other programs.
-    #[doc(hidden)]
     pub fn has_templates(&self) -> bool {
         self.shape == Shape::SecretTable && self.doc.contains("as templates")
     }

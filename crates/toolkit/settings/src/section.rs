@@ -47,8 +47,7 @@ impl Section {
     }
 
     /// Returns the values that the section's texts, such as templates, take from variables and
-    /// files. They can become part of a message, and are secrets there too. Not public API.
-    #[doc(hidden)]
+    /// files. They can become part of a message, and are secrets there too.
     pub fn list_looked_up(&self) -> Vec<Secret> {
         // A template sends a doubled brace as a single one.
         let render = |it: &Secret| it.expose().replace("{{", "{").replace("}}", "}").into();
@@ -97,14 +96,12 @@ impl Section {
     }
 
     /// Returns the flag that limits a command to this source's route or member, with a space before
-    /// it. It is empty for a file's single route. Not public API.
-    #[doc(hidden)]
+    /// it. It is empty for a file's single route.
     pub fn selection(&self) -> &str {
         &self.selection
     }
 
-    /// Sets the [selection](Self::selection). Not public API.
-    #[doc(hidden)]
+    /// Sets the [selection](Self::selection).
     pub fn set_selection(&mut self, flag: String) {
         self.selection = flag;
     }

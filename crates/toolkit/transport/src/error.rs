@@ -27,7 +27,6 @@ pub fn network_error(action: &str, cause: impl StdError + Send + Sync + 'static)
 
 /// If an untrusted certificate caused `error`, returns a `Transient` error that says so. Its remedy
 /// names `ca_key`, the setting whose file [`tls::load`](crate::tls::load) trusts for this server.
-#[doc(hidden)]
 pub fn find_trust_error(
     action: &str,
     ca_key: &str,

@@ -10,7 +10,6 @@ mod answer;
 mod auth;
 mod config;
 mod connection;
-#[doc(hidden)]
 pub mod connection_string;
 #[cfg(feature = "entra")]
 mod entra;

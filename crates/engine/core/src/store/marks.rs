@@ -160,7 +160,6 @@ pub enum Interruption<H, E> {
     Unfinished(Attempt, H),
 }
 
-#[doc(hidden)]
 impl<H, E: From<Error>> From<Error> for Interruption<H, E> {
     fn from(error: Error) -> Self {
         Self::Failed(error.into())

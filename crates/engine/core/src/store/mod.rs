@@ -6,7 +6,6 @@
 mod advice;
 mod documents;
 mod headers;
-#[doc(hidden)]
 pub mod marks;
 mod numbers;
 mod probes;
@@ -20,10 +19,8 @@ pub use advice::Advice;
 pub use documents::{Pager, check_version, format_etag};
 pub use headers::{HeaderValues, encode_headers};
 pub use numbers::{to_duration, to_i64, to_timestamp};
-#[doc(hidden)]
 pub use probes::{PROBE_INTERVAL, ProbePace, choose_probe_interval};
 pub use row::{Cells, EventColumns, RowDecoder};
-#[doc(hidden)]
 pub use rules::CountedBy;
 pub use rules::{
     LeaseKey, StateChange, check_raise, fenced_error, find_successor, moved_back_error,

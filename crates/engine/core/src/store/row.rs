@@ -266,9 +266,7 @@ impl RowDecoder {
         })
     }
 
-    /// Reads a row of `LaterEvents::list_later`: the id, and the due time in milliseconds. Not
-    /// public API.
-    #[doc(hidden)]
+    /// Reads a row of `LaterEvents::list_later`: the id, and the due time in milliseconds.
     pub fn read_due_time(row: &impl Cells) -> Result<(EventId, Timestamp)> {
         let id = EventId::from_uuid(require("id", row.uuid(0, "id")?)?);
         Ok((id, to_timestamp(require("not_before", row.number(1, "not_before")?)?)))

@@ -108,8 +108,7 @@ impl StateChange {
     pub const SKIP: Self = Self { from: [Parked, Requeued], to: Skipped };
 
     /// Returns whether the change leaves malformed dead letters as they are. No relay can send one,
-    /// so requeueing it would only let the later events of its key pass it. Not public API.
-    #[doc(hidden)]
+    /// so requeueing it would only let the later events of its key pass it.
     pub fn spares_malformed(self) -> bool {
         self.to == Requeued
     }

@@ -55,7 +55,6 @@ pub struct Slots {
     pub problem: Option<Notice>,
     /// The number of the history entry with the latest request to reload, in the database that
     /// holds the slots' leases.
-    #[doc(hidden)]
     pub reload_request: Option<u64>,
 }
 

@@ -14,7 +14,6 @@ use crate::status::backlog::Backlog;
 
 /// If events are pending without any progress for this long, delivery counts as stalled and the
 /// relay is not ready.
-#[doc(hidden)]
 pub const STALL_AFTER: Duration = Duration::from_secs(20);
 
 /// If reads keep failing for this long, the relay is not ready. PostgreSQL's feed starts to fail

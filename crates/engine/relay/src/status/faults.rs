@@ -42,8 +42,7 @@ pub struct Fault {
     /// What is wrong, as one sentence.
     pub text: String,
     /// The events that are the likely cause, at most one for each partition. It is empty in an
-    /// outage. Not public API.
-    #[doc(hidden)]
+    /// outage.
     pub stuck: Vec<StuckEvent>,
 }
 

@@ -159,21 +159,18 @@ impl RelayStatus {
     }
 
     /// Makes the relay continue an earlier relay's record. Call it before the relay runs.
-    #[doc(hidden)]
     pub fn set_delivery_log(&self, log: DeliveryLog) {
         *lock(&self.inner.deliveries) = log;
     }
 
     /// Returns the switch that makes the relay leave all work to the others in its group. The relay
     /// itself turns it off when no other relay works.
-    #[doc(hidden)]
     pub fn aside(&self) -> &watch::Sender<bool> {
         &self.inner.is_aside
     }
 
     /// Tells the relay that the caller makes it stand aside if it fails where a peer succeeds. The
     /// relay then gives the caller time for that before it parks one refused event after another.
-    #[doc(hidden)]
     pub fn begin_comparing(&self) {
         self.inner.is_compared.store(true, Ordering::Relaxed);
     }
@@ -188,19 +185,16 @@ impl RelayStatus {
     }
 
     /// Returns the group's live relays, as this relay has last read them.
-    #[doc(hidden)]
     pub fn list_members(&self) -> Vec<RelayId> {
         lock(&self.inner.members).clone()
     }
 
     /// Records that a sink confirms events to another relay, so that it has no outage.
-    #[doc(hidden)]
     pub fn record_confirmed_elsewhere(&self, sink: &ConsumerName) {
         self.outcomes(sink).record_confirmed_elsewhere(self.clock.elapsed());
     }
 
     /// Records the sinks that are not known to work. The relay is not ready while there is one.
-    #[doc(hidden)]
     pub fn record_sink_problems(&self, problems: Vec<(ConsumerName, Notice)>) {
         let mut known = lock(&self.inner.sink_problems);
         let add_time = |(sink, problem)| {
@@ -230,13 +224,11 @@ impl RelayStatus {
     }
 
     /// Returns whether this relay prunes, and is far behind.
-    #[doc(hidden)]
     pub fn is_pruning_behind(&self) -> bool {
         lock(&self.inner.pruning_behind).is_some()
     }
 
     /// Returns a fault if pruning keeps failing, hangs or is far behind. Events flow all the same.
-    #[doc(hidden)]
     pub fn find_pruning_fault(&self) -> Option<Fault> {
         self.find_pruning_stall().or_else(|| {
             let lasted = self.clock.elapsed().saturating_sub((*lock(&self.inner.pruning_behind))?);
@@ -255,14 +247,12 @@ impl RelayStatus {
     }
 
     /// Returns how this relay's attempts at a sink have ended.
-    #[doc(hidden)]
     pub fn count_attempts(&self, sink: &ConsumerName) -> AttemptCounts {
         self.outcomes(sink).count(self.clock.elapsed())
     }
 
     /// Returns when a sink confirmed an event, if it is among this relay's last 8,192 deliveries to
     /// that sink.
-    #[doc(hidden)]
     pub fn find_delivery(&self, sink: &ConsumerName, id: EventId) -> Option<RecentDelivery> {
         self.outcomes(sink).find_delivery(id)
     }
@@ -278,7 +268,6 @@ impl RelayStatus {
     }
 
     /// Returns the number of the newest history entry that this relay has read.
-    #[doc(hidden)]
     pub fn history_number(&self) -> u64 {
         self.inner.controls.entry.load(std::sync::atomic::Ordering::Relaxed)
     }

@@ -27,7 +27,6 @@ const COMPARE_FOR: Duration = Duration::from_secs(40);
 const COMPARISON_TTL: Duration = Duration::from_secs(60);
 
 /// An event that a sink has confirmed to this relay.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RecentDelivery {
@@ -43,7 +42,6 @@ pub struct RecentDelivery {
 type Deliveries = Arc<Mutex<VecDeque<RecentDelivery>>>;
 
 /// The latest deliveries of each sink. Clones share the record, so it can outlive a relay.
-#[doc(hidden)]
 #[derive(Debug, Clone, Default)]
 pub struct DeliveryLog(Arc<Mutex<BTreeMap<ConsumerName, Deliveries>>>);
 
@@ -60,7 +58,6 @@ impl DeliveryLog {
 }
 
 /// The attempts of one sink at this relay.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct AttemptCounts {

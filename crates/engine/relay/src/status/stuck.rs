@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use postrider_core::{EventId, Key, Notice, PartitionId, Position};
 
-/// An event that keeps failing, with all that `postrider skip` needs. Not public API.
-#[doc(hidden)]
+/// An event that keeps failing, with all that `postrider skip` needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StuckEvent {
     /// The event's id, unless it is malformed.

@@ -46,14 +46,12 @@ impl LogMark {
         WalPosition { system, timeline: 0, lsn, ordinal: 0 }.encode()
     }
 
-    /// Returns the mark, which is zero in a steady relay. Not public API.
-    #[doc(hidden)]
+    /// Returns the mark, which is zero in a steady relay.
     pub fn lsn(&self) -> Lsn {
         Lsn(self.0.load(Ordering::Relaxed))
     }
 
-    /// Moves the mark forward to `lsn`. Not public API.
-    #[doc(hidden)]
+    /// Moves the mark forward to `lsn`.
     pub fn raise(&self, lsn: Lsn) {
         self.0.fetch_max(lsn.0, Ordering::Relaxed);
     }
@@ -92,7 +90,7 @@ impl LogMark {
     }
 
     /// Lets the server delete the log that `slot` has confirmed. Call it after the stream has
-    /// ended. A slot that another relay reads is left to that relay. Not public API.
+    /// ended. A slot that another relay reads is left to that relay.
     ///
     /// While the server decodes, it remembers only one point up to which it can free its log, and
     /// chooses the next when that one is confirmed. A short stream passes all other points before
@@ -101,7 +99,6 @@ impl LogMark {
     ///
     /// # Errors
     /// `Permanent` if the slot is far behind the mark.
-    #[doc(hidden)]
     pub async fn free_log(
         &self,
         connections: &Connections,

@@ -14,7 +14,6 @@ mod snapshot;
 mod stalls;
 
 pub use liveness::{SILENCE, check_backend, describe_oldest_writer, end_reader, watch_backend};
-#[doc(hidden)]
 pub use mark::LogMark;
 pub use pacer::{Flow, ReadPacer};
 pub use position::{PARTITION, WalPosition};

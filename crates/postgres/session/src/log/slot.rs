@@ -88,7 +88,6 @@ pub async fn read_slot_state(connections: &Connections, slot: &str) -> Result<Sl
 
 /// Checks that the slot has not passed `start`. Another process could move it before the stream
 /// began, and the server would then silently start at the later LSN.
-#[doc(hidden)]
 pub async fn check_slot_unmoved(connections: &Connections, slot: &str, start: Lsn) -> Result<()> {
     match read_slot_state(connections, slot).await? {
         SlotState::Ready { confirmed, .. } if confirmed <= start => Ok(()),

@@ -89,7 +89,6 @@ pub async fn advise_on_standby_names(connections: &Connections) -> Result<Option
 }
 
 /// Reads how often to send a status: three times within `wal_sender_timeout`, and every second.
-#[doc(hidden)]
 pub async fn read_status_interval(control: &Connection) -> Result<Duration> {
     let sql = "SELECT least(1000, nullif(
         (extract(epoch FROM current_setting('wal_sender_timeout')::interval) * 333)::bigint, 0))";

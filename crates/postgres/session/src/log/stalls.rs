@@ -46,7 +46,6 @@ const OBSTACLE: &str = "SELECT o.* FROM pg_replication_slots AS r, LATERAL (
     ORDER BY o.priority, o.is_away DESC, o.reached NULLS FIRST, 1 LIMIT 1";
 
 /// Remembers what holds up each slot, since when, and where its slowest sink was then.
-#[doc(hidden)]
 #[derive(Default)]
 pub struct StallWatch(Mutex<HashMap<String, (String, Instant, Lsn)>>);
 

@@ -83,7 +83,6 @@ impl AdminConfig {
     /// Returns whether `local_console` lets a client at this address use the console without TLS.
     /// The rest of `127.0.0.0/8` does not count, because a service mesh may forward other hosts'
     /// requests from there.
-    #[doc(hidden)]
     pub fn is_local_client(&self, client: IpAddr) -> bool {
         let local = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
         self.keys.local_console && local.contains(&client.to_canonical())

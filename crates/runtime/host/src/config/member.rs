@@ -101,7 +101,6 @@ impl Member {
     }
 
     /// Returns whether the member has this label with this value, even if the value is hidden.
-    #[doc(hidden)]
     pub fn has_label(&self, name: &str, value: &str) -> bool {
         self.find(&format!("labels.{name}")).is_some_and(|own| own.text.expose() == value)
     }

@@ -37,7 +37,6 @@ pub struct MemberList {
     /// Why each of the other listed members cannot run, by name.
     pub refused: BTreeMap<String, Notice>,
     /// For each invalid member, a hash that is equal for members with the same mistakes.
-    #[doc(hidden)]
     pub mistakes: BTreeMap<String, u64>,
     /// The members that are refused because they share an outbox, each with that outbox's hash.
     /// Such a member may still run if the outbox's database names it as the owner (see the module

@@ -204,7 +204,6 @@ impl Config {
     /// Returns the flag that limits a command to this route or member, with a space before it. It
     /// is empty for a file's single route. Every remedy that is built for one database ends its
     /// command with it.
-    #[doc(hidden)]
     pub fn format_selection(&self) -> String {
         match (&self.origin, self.route()) {
             (Origin::Route, Some(name)) => format!(" --route {name}"),

@@ -91,14 +91,12 @@ impl FleetHandle {
         self.context.board().rows.get(name).map(Row::take_snapshot)
     }
 
-    /// Returns all members and relays of the fleet, from memory. Not public API.
-    #[doc(hidden)]
+    /// Returns all members and relays of the fleet, from memory.
     pub fn take_picture(&self) -> Picture {
         self.context.board().take_picture()
     }
 
-    /// Returns the member with this name, whichever relay serves it. Not public API.
-    #[doc(hidden)]
+    /// Returns the member with this name, whichever relay serves it.
     pub fn view_member(&self, name: &str) -> Option<MemberView> {
         let board = self.context.board();
         board.rows.get(name).map(|row| board.view_member(row))

@@ -47,14 +47,11 @@ use board::Board;
 pub use board::{FleetSummary, MemberSnapshot, MemberState};
 use context::{Context, Message};
 pub use handle::{FleetHandle, Visit};
-#[doc(hidden)]
 pub use orphaned_slots::SlotSearch;
-#[doc(hidden)]
 pub use picture::{MemberView, Picture, RelayView};
 use roster::ConfigWatcher;
 use schedule::Limits;
 pub use size::describe_empty_list;
-#[doc(hidden)]
 pub use summary::{Counts, RelayFacts};
 use supervisor::Supervisor;
 

@@ -31,8 +31,7 @@ struct Server {
     databases: Vec<String>,
 }
 
-/// The servers that are searched, by their addresses. Not public API.
-#[doc(hidden)]
+/// The servers that are searched, by their addresses.
 #[derive(Default)]
 pub struct SlotSearch(BTreeMap<String, Server>);
 

@@ -25,8 +25,7 @@ const COUNTS_OLD_AFTER: Duration = Duration::from_secs(35);
 /// figures take to reach the other relays, so that a planned handover raises no alarm.
 const OVERDUE_AFTER: Duration = Duration::from_secs(10);
 
-/// All members and relays of a fleet at one moment. Not public API.
-#[doc(hidden)]
+/// All members and relays of a fleet at one moment.
 pub struct Picture {
     /// The members, worst first.
     pub members: Vec<MemberView>,
@@ -36,8 +35,7 @@ pub struct Picture {
     pub published: u64,
 }
 
-/// One member, whichever relay serves it. Not public API.
-#[doc(hidden)]
+/// One member, whichever relay serves it.
 pub struct MemberView {
     /// The member on this relay alone.
     pub local: MemberSnapshot,
@@ -57,8 +55,7 @@ pub struct MemberView {
     pub has_failing_sink: bool,
 }
 
-/// One live relay. Not public API.
-#[doc(hidden)]
+/// One live relay.
 pub struct RelayView {
     /// The relay's id in the control database.
     pub id: RelayId,

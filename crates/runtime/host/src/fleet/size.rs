@@ -34,7 +34,6 @@ impl RecentSize {
 }
 
 /// Returns the problem of an empty list of members, if `count` is zero.
-#[doc(hidden)]
 pub fn describe_empty_list(count: usize) -> Option<Notice> {
     let text = "the list has no member, so nothing is delivered; check the folder, or the query \
                 and its login's rights";

@@ -20,8 +20,7 @@ type StoredReport = (String, Option<String>, Option<[u64; 4]>, bool, bool);
 /// A stored [`RelayFacts`], in the order of its fields.
 type StoredFacts = (u64, bool, u64, Option<String>, String);
 
-/// The counts from a member's database. Not public API.
-#[doc(hidden)]
+/// The counts from a member's database.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
     /// The number of events beyond the checkpoints.
@@ -48,8 +47,7 @@ pub(super) struct Report {
     pub(super) has_failing_sink: bool,
 }
 
-/// What a relay says about itself. Not public API.
-#[doc(hidden)]
+/// What a relay says about itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RelayFacts {
     /// The number of slots (sets of members) whose lease the relay holds.

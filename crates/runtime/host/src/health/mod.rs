@@ -1,5 +1,5 @@
 //! The judgement of a route's health, which `status`, `/readyz`, the doctor, the metrics and the
-//! console only render. Not public API.
+//! console only render.
 //!
 //! Invariant: work that has not moved for [`postrider_relay::STALL_AFTER`] is a problem, whether or
 //! not its cause is known. A known cause adds its code, and so its remedy.
@@ -46,7 +46,6 @@ const READ_OTHER_GROUPS_EVERY: Duration = Duration::from_secs(120);
 
 /// Replaces the advice that every PostgreSQL with default settings gets by one short line. The
 /// doctor and JSON answers keep the whole text.
-#[doc(hidden)]
 pub fn shorten_advice(advice: &[Notice]) -> Vec<Notice> {
     let is_usual = |notice: &&Notice| notice.code_id() == Some("postgres.timeouts");
     let text = "before production, give writers timeouts; postrider doctor says how".to_owned();

@@ -1,5 +1,5 @@
 //! Says what a configuration will do, by comparing it with what the database records. `postrider
-//! config plan`, a reload and a starting relay all report this. Not public API.
+//! config plan`, a reload and a starting relay all report this.
 //!
 //! Invariant: nothing is written, and no finding keeps a relay from starting.
 

@@ -49,11 +49,10 @@ END
 $do$;
 ";
 
-/// Prepares the removal of an outbox with its slots and publications. Not public API.
+/// Prepares the removal of an outbox with its slots and publications.
 ///
 /// # Errors
 /// `Permanent` for impossible settings.
-#[doc(hidden)]
 pub fn prepare_removal(database: &PostgresConfig, config: &ChangesConfig) -> Result<Removal> {
     let names = build_names(database);
     config.check(names.outbox())?;

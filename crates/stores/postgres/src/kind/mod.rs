@@ -34,7 +34,6 @@ pub use self::checks::examine_database;
 use self::checks::{examine_group, list_endpoints};
 pub use self::sleep::locate_outbox;
 pub use self::tool_script::format_tool_script;
-#[doc(hidden)]
 pub use self::unused_slots::list_unused_slots;
 use crate::size::Size;
 use crate::tables::{Database, Removal};
@@ -239,8 +238,7 @@ impl RowCounter for PostgresStore {
     }
 }
 
-/// Returns the script of `init --sql --outbox-only`. Not public API.
-#[doc(hidden)]
+/// Returns the script of `init --sql --outbox-only`.
 pub fn format_outbox_script(config: &PostgresConfig, is_plain: bool) -> Result<String> {
     if is_plain {
         return Ok(crate::scripts::format_installation(config, Size::Outbox));
@@ -248,9 +246,7 @@ pub fn format_outbox_script(config: &PostgresConfig, is_plain: bool) -> Result<S
     tool_script::format_sized_script(config, Migration { from: 0, statements: &[] }, Size::Outbox)
 }
 
-/// Runs `init --outbox-only` or `init --full`, and returns a sentence for each change. Not public
-/// API.
-#[doc(hidden)]
+/// Runs `init --outbox-only` or `init --full`, and returns a sentence for each change.
 pub async fn install(config: PostgresConfig, is_outbox_only: bool) -> Result<Vec<String>> {
     let config = config.on_open(crate::SchemaOnOpen::Migrate);
     let size = if is_outbox_only { Size::Outbox } else { Size::Full };
@@ -263,8 +259,7 @@ pub fn list_url_advice(config: &PostgresConfig) -> Vec<Notice> {
     list_address_advice(config, "url")
 }
 
-/// Like [`list_url_advice`], for a URL that the setting `key` holds. Not public API.
-#[doc(hidden)]
+/// Like [`list_url_advice`], for a URL that the setting `key` holds.
 pub fn list_address_advice(config: &PostgresConfig, key: &str) -> Vec<Notice> {
     let Ok(address) = config.address() else { return Vec::new() };
     let weak = config.describe_weak_tls().map(|text| codes::CONFIG_WEAK.notice(text));

@@ -27,8 +27,7 @@ const UNUSED_SLOTS: &str = "SELECT s.slot_name::text,
     ORDER BY 1 LIMIT 20";
 
 /// Returns a notice for each slot that fills the server's disk, and is not among the source's `own`
-/// slots. Returns nothing if the role may not list slots. Not public API.
-#[doc(hidden)]
+/// slots. Returns nothing if the role may not list slots.
 pub async fn list_unused_slots(store: &PostgresStore, own: &[String]) -> Result<Vec<Notice>> {
     let sql = UNUSED_SLOTS.replace("{suffix}", SLOT_SUFFIX);
     let params: [Param<'_>; 1] = [(&own, Type::TEXT_ARRAY)];

@@ -42,7 +42,6 @@ pub enum Audience {
     /// Any other service that takes a bearer token over HTTP.
     Http,
     /// Kafka's schema registry, whose setting `registry_ca_file` also applies to the token service.
-    #[doc(hidden)]
     SchemaRegistry,
 }
 

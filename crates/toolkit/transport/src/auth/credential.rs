@@ -105,7 +105,6 @@ impl Credential {
 
     /// Makes all credentials that are created later with equal settings share one cached token. The
     /// token stays cached after those credentials are dropped.
-    #[doc(hidden)]
     pub fn share_tokens() {
         lock(&SHARED).get_or_insert_default();
     }
