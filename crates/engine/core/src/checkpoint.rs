@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use crate::{ConsumerName, Error, HeldLease, PartitionId, Position, Result, Successor, Timestamp};
+use crate::{ConsumerName, HeldLease, PartitionId, Position, Result, Successor, Timestamp};
 
 /// What happened to the records between two checkpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -17,6 +17,8 @@ pub struct Tally {
     pub published: u64,
     /// The number of events that became dead letters (parked, waiting or skipped).
     pub parked: u64,
+    /// The number of events that the consumer's filter left out.
+    pub filtered: u64,
 }
 
 /// One move of a checkpoint, for [`Checkpoints::advance_together`].
@@ -28,8 +30,6 @@ pub struct Advance {
     pub to: Position,
     /// What happened to the records since the last checkpoint.
     pub tally: Tally,
-    /// How many of those records the consumer's filter left out.
-    pub filtered: u64,
 }
 
 /// A consumer's durable position in one partition.
@@ -94,21 +94,6 @@ pub trait Checkpoints: Send + Sync {
         tally: Tally,
     ) -> Result<()>;
 
-    /// Works like [`advance`](Self::advance), and also adds the number of events that the
-    /// consumer's filter left out, in the same write. The default implementation counts these
-    /// events as published, so that the totals still add up.
-    async fn advance_filtered(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        to: &Position,
-        tally: Tally,
-        filtered: u64,
-    ) -> Result<()> {
-        let tally = Tally { published: tally.published + filtered, ..tally };
-        self.advance(lease, consumer, to, tally).await
-    }
-
     /// Moves a consumer's checkpoints of several partitions in one write, and returns the
     /// partitions whose checkpoint is now at its new position. Each move is fenced by its own
     /// lease, and all leases have the same group and holder.
@@ -122,9 +107,7 @@ pub trait Checkpoints: Send + Sync {
 
     /// Returns how many events each consumer's filter has left out, over all partitions including
     /// ended partitions. A consumer without filtered events is not listed.
-    async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {
-        Ok(BTreeMap::new())
-    }
+    async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>>;
 
     /// Describes each possible loss of events that a checkpoint has passed, and that no operator
     /// has cleared. Only a store that deletes events by their age alone has any.
@@ -166,7 +149,5 @@ pub trait Checkpoints: Send + Sync {
 
     /// Gives the checkpoints and dead letters of `old` to `new`, which must have none. No relay may
     /// deliver for either. A call that has failed can be repeated.
-    async fn rename_consumer(&self, _old: &ConsumerName, _new: &ConsumerName) -> Result<()> {
-        Err(Error::unsupported("this source cannot rename a consumer").with_remedy("keep its name"))
-    }
+    async fn rename_consumer(&self, old: &ConsumerName, new: &ConsumerName) -> Result<()>;
 }

@@ -3,8 +3,7 @@
 //! Invariant: a code's id never changes its meaning, because scripts, alerts and dead letters
 //! contain the id.
 
-use std::fmt;
-use std::ops::Deref;
+use crate::Notice;
 
 /// How serious the cause that a code names is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,71 +67,23 @@ pub struct Code {
     pub why: &'static str,
     /// What the operator should do.
     pub remedy: &'static str,
-    /// Whether `remedy` is only a fallback, because messages with this code end in a more exact
-    /// remedy.
+    /// Whether `remedy` is only a fallback, because errors and notices with this code have a more
+    /// exact remedy.
     pub is_remedy_general: bool,
 }
 
 impl Code {
-    /// Returns a message with this code.
-    pub fn notice(&'static self, text: impl Into<String>) -> Notice {
-        Notice { code: Some(self), text: text.into() }
-    }
-}
-
-/// A message for the operator about a problem that does not make a call fail. It dereferences to
-/// its text.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Notice {
-    /// The code of the cause, if the cause has a code.
-    pub code: Option<&'static Code>,
-    /// What is wrong, and what to do.
-    pub text: String,
-}
-
-impl Notice {
-    /// Puts `prefix`, such as the name of a setting or a table, before the text.
-    #[must_use]
-    pub fn prefixed(self, prefix: &str) -> Self {
-        Self { text: format!("{prefix}{}", self.text), ..self }
-    }
-
-    /// Returns the id of the code, for a log line or JSON.
-    pub fn code_id(&self) -> Option<&'static str> {
-        self.code.map(|code| code.id)
-    }
-
-    /// Returns the texts of the notices, without their codes.
-    pub fn into_texts(notices: Vec<Self>) -> Vec<String> {
-        notices.into_iter().map(|notice| notice.text).collect()
-    }
-}
-
-impl From<String> for Notice {
-    fn from(text: String) -> Self {
-        Self { code: None, text }
-    }
-}
-
-impl Deref for Notice {
-    type Target = str;
-
-    fn deref(&self) -> &str {
-        &self.text
-    }
-}
-
-impl fmt::Display for Notice {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
+    /// Returns a notice with this code, which says what is wrong.
+    pub fn notice(&'static self, problem: impl Into<String>) -> Notice {
+        Notice::new(self, problem)
     }
 }
 
 /// Declares a constant for each [`Code`], and a list of the codes in each named block.
 ///
 /// Each code is written as its step, level, constant, id, why it matters, and its remedy. The
-/// remedy follows `=>` or `or`. With `or`, the doctor prefers a remedy that the message itself ends
-/// with.
+/// remedy follows `=>` or `or`. With `or`, the doctor prefers the remedy of the error or notice
+/// itself.
 ///
 /// ```
 /// postrider_core::codes! {

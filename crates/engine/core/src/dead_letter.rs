@@ -16,6 +16,7 @@
 use async_trait::async_trait;
 
 use crate::codes::LETTERS_OVERSIZE;
+use crate::store::CountedBy;
 use crate::{
     AttemptLog, BatchLimit, ConsumerName, Entry, Error, Event, EventId, EventType, HeldLease, Key,
     Malformed, Notice, PartitionId, Position, RelayId, Result, Timestamp,
@@ -100,6 +101,8 @@ pub struct NewDeadLetter {
     pub reason: String,
     /// The number of attempts so far.
     pub attempts: u32,
+    /// The failed attempts, with the receiver's answers.
+    pub log: AttemptLog,
 }
 
 /// A stored dead letter.
@@ -207,7 +210,7 @@ impl Notice {
         // as a code.
         match self.code_id().or_else(|| split_reason(self).map(|_| "")) {
             Some(id) => format!("[{id}] {self}"),
-            None => self.text.clone(),
+            None => self.to_string(),
         }
     }
 
@@ -266,25 +269,11 @@ pub struct DeadLetterFilter {
 /// dead letters include their payloads.
 const PAGE_LETTERS: usize = 16;
 
-/// Reports the failed attempts that a store has not saved. An error would stop the relays of stores
-/// that were written before there were logs. The attempts cannot go into the dead letter's reason
-/// or into this warning either, because a receiver's answer may quote the payload.
-fn warn_of_unsaved(logs: &[AttemptLog]) {
-    let attempts: usize = logs.iter().map(|log| log.as_slice().len()).sum();
-    if attempts > 0 {
-        tracing::warn!(
-            event = "attempt_log_not_saved",
-            attempts,
-            "the dead letters are saved without their failed attempts, because this store keeps \
-             none; implement park_with_logs, refuse_with_log and attempt_log in the store"
-        );
-    }
-}
-
 /// Stores dead letters, in the source's own database.
 #[async_trait]
 pub trait DeadLetters: Send + Sync {
-    /// Writes dead letters in the given order, in one fenced write. Returns how many were added.
+    /// Writes dead letters with their logs in the given order, in one fenced write. Returns how many
+    /// were added.
     ///
     /// If a dead letter with the same consumer, partition and position exists, it is left
     /// unchanged. So the call can be repeated after a crash.
@@ -297,21 +286,6 @@ pub trait DeadLetters: Send + Sync {
         consumer: &ConsumerName,
         letters: &[NewDeadLetter],
     ) -> Result<u64>;
-
-    /// Works like [`park`](Self::park), and saves `logs[i]` with `letters[i]` in the same write.
-    /// `logs` may be shorter than `letters`. The default implementation saves no log, and warns of
-    /// that.
-    async fn park_with_logs(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        letters: &[NewDeadLetter],
-        logs: &[AttemptLog],
-    ) -> Result<u64> {
-        let added = self.park(lease, consumer, letters).await?;
-        warn_of_unsaved(logs);
-        Ok(added)
-    }
 
     /// Returns each key of `keys` that is blocked, which means that it has a dead letter that is
     /// not `Skipped`.
@@ -326,72 +300,36 @@ pub trait DeadLetters: Send + Sync {
     async fn count_blocking(&self, consumer: &ConsumerName, partition: &PartitionId)
     -> Result<u64>;
 
-    /// A deprecated alias of [`blocked_keys`](Self::blocked_keys), for existing callers.
-    #[deprecated(note = "call and implement `blocked_keys`")]
-    async fn blocked(
-        &self,
-        consumer: &ConsumerName,
-        partition: &PartitionId,
-        keys: &[Key],
-    ) -> Result<Vec<Key>> {
-        self.blocked_keys(consumer, partition, keys).await
-    }
-
-    /// A deprecated alias of [`count_blocking`](Self::count_blocking), for existing callers.
-    #[deprecated(note = "call and implement `count_blocking`")]
-    async fn blocking(&self, consumer: &ConsumerName, partition: &PartitionId) -> Result<u64> {
-        self.count_blocking(consumer, partition).await
-    }
-
     /// Returns the released dead letters, oldest first. A dead letter is released when a relay may
     /// send it again. For each key, these are the dead letters before its first `Parked` dead
     /// letter. `Skipped` and malformed dead letters are never returned.
     ///
     /// A dead letter is released only after the consumer's checkpoint has passed its position.
     /// Before that, a relay could read the event again and would not know that it was sent.
+    ///
+    /// With `after`, every key is left out that has an unskipped dead letter with that number or a
+    /// lower one. A relay uses this to get past dead letters that keep failing.
     async fn released(
         &self,
         consumer: &ConsumerName,
         partition: &PartitionId,
-        limit: BatchLimit,
-    ) -> Result<Vec<DeadLetter>> {
-        self.released_after(consumer, partition, DeadLetterId::new(0), limit).await
-    }
-
-    /// Works like [`released`](Self::released), but leaves out every key that has an unskipped dead
-    /// letter numbered `after` or lower. A relay uses this to get past dead letters that keep
-    /// failing. Numbers start at 1.
-    async fn released_after(
-        &self,
-        consumer: &ConsumerName,
-        partition: &PartitionId,
-        after: DeadLetterId,
+        after: Option<DeadLetterId>,
         limit: BatchLimit,
     ) -> Result<Vec<DeadLetter>>;
 
-    /// Removes dead letters that the sink confirmed and counts them as published, in one fenced
-    /// write.
+    /// Removes dead letters that the sink confirmed, in one fenced write. `counted_by` says which
+    /// write counts them as published.
     async fn resolve(
         &self,
         lease: &HeldLease,
         consumer: &ConsumerName,
         ids: &[DeadLetterId],
+        counted_by: CountedBy,
     ) -> Result<()>;
 
-    /// Works like [`resolve`](Self::resolve), but leaves the counting to the checkpoint that will
-    /// pass these dead letters. Returns how many that checkpoint must count. The default
-    /// implementation counts them itself, so a crash before the checkpoint counts them twice.
-    async fn resolve_uncounted(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        ids: &[DeadLetterId],
-    ) -> Result<u64> {
-        self.resolve(lease, consumer, ids).await.map(|()| 0)
-    }
-
     /// Parks or skips a dead letter that was due to be sent again but was not delivered, depending
-    /// on `state`. Replaces its reason and adds `attempts` to its count, in one fenced write.
+    /// on `state`. In one fenced write, it replaces the reason, adds `attempts` to the count, and
+    /// replaces the attempt log unless `log` is empty.
     async fn refuse(
         &self,
         lease: &HeldLease,
@@ -399,29 +337,11 @@ pub trait DeadLetters: Send + Sync {
         state: DeadLetterState,
         reason: &str,
         attempts: u32,
+        log: &AttemptLog,
     ) -> Result<()>;
 
-    /// Works like [`refuse`](Self::refuse), and replaces the dead letter's attempt log in the same
-    /// write, unless `log` is empty. The default implementation saves no log, and warns of that.
-    async fn refuse_with_log(
-        &self,
-        lease: &HeldLease,
-        id: DeadLetterId,
-        state: DeadLetterState,
-        reason: &str,
-        attempts: u32,
-        log: &AttemptLog,
-    ) -> Result<()> {
-        self.refuse(lease, id, state, reason, attempts).await?;
-        warn_of_unsaved(std::slice::from_ref(log));
-        Ok(())
-    }
-
     /// Returns a dead letter's failed attempts. The log is empty if the dead letter is gone.
-    async fn attempt_log(&self, id: DeadLetterId) -> Result<AttemptLog> {
-        let _ = id;
-        Ok(AttemptLog::default())
-    }
+    async fn attempt_log(&self, id: DeadLetterId) -> Result<AttemptLog>;
 
     /// Returns at most `limit` matching dead letters with numbers above `after`, ordered by number.
     async fn list(
@@ -506,7 +426,7 @@ mod tests {
     fn a_reason_keeps_its_code_and_no_text_can_forge_one() {
         for code in [None, Some(LETTERS_OVERSIZE)] {
             for text in ["", "refused", "[net.login] refused", "[] refused"] {
-                let notice = Notice { code, text: text.to_owned() };
+                let notice = Notice::new(code, text);
                 let letter = make_letter(notice.to_reason());
                 assert_eq!((letter.code_id(), letter.reason_text()), (notice.code_id(), text));
             }

@@ -9,13 +9,11 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::code::{Code, Notice};
-use crate::{Evidence, FailedAttempt, Timestamp};
+use crate::notice::BEFORE_REMEDY;
+use crate::{Code, Evidence, FailedAttempt, Notice, Timestamp};
 
 /// The result of a call to a store, a source or a sink.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
-
-const BEFORE_REMEDY: &str = "; ";
 
 /// How a caller should react to an [`Error`].
 ///
@@ -66,7 +64,7 @@ pub struct Error {
     /// The length of the remedy in bytes, or 0. Storing the remedy as a second string would make
     /// every `Result` larger.
     remedy_length: u32,
-    key: Option<&'static str>,
+    key: Option<Arc<str>>,
     source: Option<Arc<dyn StdError + Send + Sync>>,
     evidence: Option<Arc<Evidence>>,
     is_over_quota: bool,
@@ -115,17 +113,17 @@ impl Error {
     }
 
     /// Names the setting whose value is wrong, so that the error can point at its line in the
-    /// configuration file. The message does not change.
+    /// configuration file. A nested setting is named by its path. The message does not change.
     #[must_use]
-    pub fn with_key(mut self, key: &'static str) -> Self {
-        self.key = Some(key);
+    pub fn with_key(mut self, key: impl Into<Arc<str>>) -> Self {
+        self.key = Some(key.into());
         self
     }
 
     /// Returns the setting that this error blames. If it blames none, returns the setting of the
     /// nearest cause that does.
-    pub fn key(&self) -> Option<&'static str> {
-        self.layers().find_map(|layer| layer.key)
+    pub fn key(&self) -> Option<&str> {
+        self.layers().find_map(|layer| layer.key.as_deref())
     }
 
     /// Adds the cause.
@@ -148,9 +146,13 @@ impl Error {
         self.layers().find_map(|layer| layer.code)
     }
 
+    /// Returns this error, and then its causes of every type.
+    fn causes(&self) -> impl Iterator<Item = &(dyn StdError + 'static)> {
+        std::iter::successors(Some(self as &dyn StdError), |layer| (*layer).source())
+    }
+
     fn layers(&self) -> impl Iterator<Item = &Self> {
-        let layers = std::iter::successors(Some(self as &dyn StdError), |layer| (*layer).source());
-        layers.filter_map(|layer| layer.downcast_ref::<Self>())
+        self.causes().filter_map(|layer| layer.downcast_ref::<Self>())
     }
 
     /// Attaches the receiver's answer, which is stored with the dead letter. No text of the error
@@ -206,9 +208,19 @@ impl Error {
         self.code().map(|code| code.id)
     }
 
-    /// Returns a notice with the error's [chain](Self::chain) of messages and its code.
+    /// Returns a notice with the error's code and its [chain](Self::chain) of messages. The first
+    /// remedy in that chain becomes the notice's remedy.
     pub fn to_notice(&self) -> Notice {
-        Notice { code: self.code(), text: self.chain() }
+        let mut remedy = None;
+        let texts = self.causes().map(|layer| match layer.downcast_ref::<Self>() {
+            Some(own) if remedy.is_none() => {
+                remedy = own.remedy();
+                own.problem().to_owned()
+            }
+            _ => layer.to_string(),
+        });
+        let problem = Vec::from_iter(texts).join(": ");
+        Notice::new(self.code(), problem).with_remedy(remedy.unwrap_or_default())
     }
 
     /// Shorthand for a [`ErrorKind::Transient`] error.
@@ -227,7 +239,7 @@ impl Error {
     }
 
     /// Creates a `Permanent` error that reads "key: problem", and blames the setting `key`.
-    pub fn for_setting(key: &'static str, problem: impl fmt::Display) -> Self {
+    pub fn for_setting(key: &str, problem: impl fmt::Display) -> Self {
         Self::permanent(format!("{key}: {problem}")).with_key(key)
     }
 
@@ -262,14 +274,15 @@ impl Error {
 
     /// Returns the message and all its causes, joined by `: `, for a log line or a dead letter.
     pub fn chain(&self) -> String {
-        let mut text = self.context.to_string();
-        let mut cause = self.source();
-        while let Some(inner) = cause {
-            text.push_str(": ");
-            text.push_str(&inner.to_string());
-            cause = inner.source();
-        }
-        text
+        Vec::from_iter(self.causes().map(ToString::to_string)).join(": ")
+    }
+}
+
+impl Notice {
+    /// Returns an error of this kind with the notice's problem, remedy and code.
+    pub fn to_error(&self, kind: ErrorKind) -> Error {
+        let error = Error::new(kind, self.problem().to_owned()).with_code(self.code);
+        error.with_remedy(self.remedy().unwrap_or_default())
     }
 }
 
@@ -310,6 +323,15 @@ mod tests {
         assert_eq!((error.problem(), error.remedy()), ("a; b is wrong", Some("set c; é")));
         let outer = Error::permanent("open; now").with_source(error.with_key("url"));
         assert_eq!((outer.key(), outer.remedy()), (Some("url"), None));
+    }
+
+    #[test]
+    fn a_notice_takes_the_first_remedy_of_the_chain() {
+        let inner = Error::permanent("a; b is full").with_remedy("make room").with_source("code 7");
+        let notice = Error::permanent("open").with_source(inner).to_notice();
+        assert_eq!(notice.problem(), "open: a; b is full: code 7");
+        assert_eq!(notice.remedy(), Some("make room"));
+        assert_eq!(notice.to_error(ErrorKind::Permanent).to_notice(), notice);
     }
 
     #[test]

@@ -52,17 +52,10 @@ pub trait History: Send + Sync {
     /// Writes a history entry unless its number is taken, and returns whether the entry was
     /// written. It also deletes all but the newest
     /// [`HISTORY_ENTRIES`](crate::limits::HISTORY_ENTRIES) entries.
-    ///
-    /// # Errors
-    /// `Unsupported` if the store keeps no history.
-    async fn insert_row(&self, _number: u64, _text: &str) -> Result<bool> {
-        Err(Error::unsupported("this store keeps no history"))
-    }
+    async fn insert_row(&self, number: u64, text: &str) -> Result<bool>;
 
     /// Returns at most `limit` rows with numbers below `before`, newest first.
-    async fn read_rows(&self, _before: Option<u64>, _limit: usize) -> Result<Vec<HistoryRow>> {
-        Ok(Vec::new())
-    }
+    async fn read_rows(&self, before: Option<u64>, limit: usize) -> Result<Vec<HistoryRow>>;
 
     /// Returns how often a relay polls the history for changed controls, if the store does not
     /// report the newest history entry's number with each lease renewal.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::{Error, EventId, EventType, Key, Result, Timestamp, Topic};
+use crate::{EventId, EventType, Key, Result, Timestamp, Topic};
 
 /// The result of [`LaterEvents::move_due`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -68,7 +68,5 @@ pub trait LaterEvents: Send + Sync {
     /// Returns the ids and due times of a key's first 50 waiting events, earliest first. It reads
     /// only the 10,000 events that are due first, because keys have no index, and it waits for no
     /// writer.
-    async fn list_later(&self, _key: &Key) -> Result<Vec<(EventId, Timestamp)>> {
-        Err(Error::unsupported("this store finds events for later only by their id"))
-    }
+    async fn list_later(&self, key: &Key) -> Result<Vec<(EventId, Timestamp)>>;
 }

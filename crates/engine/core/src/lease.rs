@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::{ConsumerName, Error, GroupName, PartitionId, RelayId, Result};
+use crate::{ConsumerName, GroupName, PartitionId, RelayId, Result};
 
 /// A lease's fencing number, which grows with each new holder of the lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -141,12 +141,7 @@ pub trait Leases: Send + Sync {
     -> Result<Vec<RelayId>>;
 
     /// Returns the live relays of the group in the order of [`join`](Self::join), without joining.
-    ///
-    /// # Errors
-    /// `Unsupported` if the store can't list them.
-    async fn relays(&self, _group: &GroupName) -> Result<Vec<RelayId>> {
-        Err(Error::unsupported("this store can't list its relays"))
-    }
+    async fn relays(&self, group: &GroupName) -> Result<Vec<RelayId>>;
 
     /// Removes `relay` from the live relays. Idempotent.
     async fn leave(&self, group: &GroupName, relay: &RelayId) -> Result<()>;
@@ -161,24 +156,18 @@ pub trait Leases: Send + Sync {
         ttl: Duration,
     ) -> Result<Acquired>;
 
-    /// Renews several leases in one round trip. Returns one result for each lease, in order. An
-    /// expired lease is renewed if no other relay has acquired it, because its epoch is still the
-    /// highest.
-    async fn renew(&self, leases: &[&HeldLease], ttl: Duration) -> Result<Vec<Renewal>>;
-
-    /// Renews leases like [`renew`](Self::renew), and may return [`News`], such as the live relays,
-    /// in the same round trip. An idle relay then needs only one statement for each renewal.
+    /// Renews several leases of `group`, with one result for each lease, in order. An expired
+    /// lease is renewed if no other relay has acquired it, because its epoch is still the highest.
     ///
-    /// A store that returns [`News`] also keeps the holders among the live relays for another
-    /// `ttl`. A relay that has left the group is not added again.
+    /// A store may return [`News`], such as the live relays, in the same round trip. An idle relay
+    /// then needs only one statement for each renewal. Such a store also keeps the holders among
+    /// the live relays for another `ttl`. A relay that has left the group is not added again.
     async fn heartbeat(
         &self,
-        _group: &GroupName,
+        group: &GroupName,
         leases: &[&HeldLease],
         ttl: Duration,
-    ) -> Result<Heartbeat> {
-        Ok(Heartbeat { renewals: self.renew(leases, ttl).await?, news: None })
-    }
+    ) -> Result<Heartbeat>;
 
     /// Frees the lease at once. Releasing a lost lease does nothing.
     async fn release(&self, lease: &HeldLease) -> Result<()>;
@@ -192,12 +181,6 @@ pub trait Leases: Send + Sync {
 
     /// Returns how often a relay polls while every partition has a holder, and leases last `ttl`.
     fn idle_poll_interval(&self, _ttl: Duration) -> Duration {
-        self.poll_interval()
-    }
-
-    /// A deprecated alias of [`poll_interval`](Self::poll_interval), for existing callers.
-    #[deprecated(note = "call and implement `poll_interval`")]
-    fn standby(&self) -> Duration {
         self.poll_interval()
     }
 
@@ -217,8 +200,5 @@ pub trait Leases: Send + Sync {
         consumer: &ConsumerName,
         cost: Duration,
         max_ahead: Duration,
-    ) -> Result<Option<Duration>> {
-        let _ = (consumer, cost, max_ahead);
-        Ok(None)
-    }
+    ) -> Result<Option<Duration>>;
 }

@@ -32,6 +32,7 @@ pub mod limits;
 mod mover;
 mod mutex;
 mod names;
+mod notice;
 mod partition;
 mod plural;
 mod position;
@@ -53,10 +54,9 @@ pub mod ulid;
 mod unroutable;
 
 pub use backoff::{Backoff, Retry};
-pub use checkpoint::Advance;
-pub use checkpoint::{Checkpoint, Checkpoints, ConsumerProgress, Tally};
+pub use checkpoint::{Advance, Checkpoint, Checkpoints, ConsumerProgress, Tally};
 pub use clock::Clock;
-pub use code::{Code, Level, Notice, Step};
+pub use code::{Code, Level, Step};
 pub use control::{ActiveControl, Control};
 pub use dead_letter::{
     DeadLetter, DeadLetterFilter, DeadLetterHead, DeadLetterId, DeadLetterState, DeadLetters,
@@ -82,21 +82,19 @@ pub use lease::{Acquired, Epoch, Heartbeat, HeldLease, LeaseInfo, Leases, News, 
 pub use mover::move_due_events;
 pub use mutex::lock;
 pub use names::{ConsumerName, ContentType, EventType, GroupName, RelayId, Topic};
+pub use notice::Notice;
 pub use partition::{ListedPartition, PartitionId, PartitionState, key_hash};
 pub use plural::pluralise;
 pub use position::Position;
 pub use received::Received;
 pub use record::{Batch, BatchLimit, Entry, Malformed, Record};
 pub use relay_store::RelayStore;
-pub use retention::PruningDelay;
-pub use retention::{Pruned, Retention, RetentionPolicy};
+pub use retention::{Pruned, PruningDelay, Retention, RetentionPolicy};
 pub use retry::{Attempt, Jitter, MAX_RETRY_AFTER, OnFailure, Reaction, RetryPolicy, react};
 pub use schema::SchemaOnOpen;
 pub use secret::Secret;
-pub use sink::CallState;
-pub use sink::{Capabilities, Chain, Outcome, Publish, Sink, by_key};
+pub use sink::{CallState, Capabilities, Chain, Outcome, Publish, Sink, by_key};
 pub use source::{ReadOutcome, Reader, Recall, Source, StartFrom, Successor};
-pub use timestamp::Timestamp;
-pub use timestamp::format_duration;
+pub use timestamp::{Timestamp, format_duration};
 pub use trace::{TRACEPARENT, TRACESTATE, TraceContext};
 pub use unroutable::Unroutable;

@@ -15,7 +15,7 @@ mod sizes;
 mod versions;
 
 pub use crate::document::{check_commit_bytes, check_commit_operations};
-pub use advice::Advice;
+pub use advice::{Advice, AdviceScope};
 pub use documents::{Pager, check_version, format_etag};
 pub use headers::{HeaderValues, encode_headers};
 pub use numbers::{to_duration, to_i64, to_timestamp};
