@@ -129,8 +129,7 @@ pub struct DeadLetter {
 }
 
 impl DeadLetter {
-    /// Returns the id of the cause's code, if the reason has a code. Dead letters that older
-    /// releases wrote have no code.
+    /// Returns the id of the cause's code, if the reason has a code.
     pub fn code_id(&self) -> Option<&str> {
         split_reason(&self.reason).map(|(id, _)| id).filter(|id| !id.is_empty())
     }
@@ -140,8 +139,7 @@ impl DeadLetter {
         find_reason_text(&self.reason)
     }
 
-    /// Returns the relay at which the event last failed, if the reason names one. Dead letters that
-    /// older releases wrote name none.
+    /// Returns the relay at which the event last failed, if the reason names one.
     pub fn relay(&self) -> Option<&str> {
         split_relay(&self.reason).map(|(_, relay)| relay)
     }
@@ -265,15 +263,11 @@ pub struct DeadLetterFilter {
     pub state: Option<DeadLetterState>,
 }
 
-/// How many dead letters the default implementations read at once. The number is small, because
-/// dead letters include their payloads.
-const PAGE_LETTERS: usize = 16;
-
 /// Stores dead letters, in the source's own database.
 #[async_trait]
 pub trait DeadLetters: Send + Sync {
-    /// Writes dead letters with their logs in the given order, in one fenced write. Returns how many
-    /// were added.
+    /// Writes dead letters with their logs in the given order, in one fenced write. Returns how
+    /// many were added.
     ///
     /// If a dead letter with the same consumer, partition and position exists, it is left
     /// unchanged. So the call can be repeated after a crash.
@@ -351,36 +345,16 @@ pub trait DeadLetters: Send + Sync {
         limit: usize,
     ) -> Result<Vec<DeadLetter>>;
 
-    /// Works like [`list`](Self::list), without headers and payloads. The default implementation
-    /// still reads whole dead letters, so a store with a database should override it.
+    /// Works like [`list`](Self::list), without headers and payloads.
     async fn list_heads(
         &self,
         filter: &DeadLetterFilter,
-        mut after: Option<DeadLetterId>,
+        after: Option<DeadLetterId>,
         limit: usize,
-    ) -> Result<Vec<DeadLetterHead>> {
-        let mut heads = Vec::new();
-        while heads.len() < limit {
-            let page = self.list(filter, after, PAGE_LETTERS.min(limit - heads.len())).await?;
-            let Some(last) = page.last() else { break };
-            after = Some(last.id);
-            heads.extend(page.iter().map(DeadLetterHead::from));
-        }
-        Ok(heads)
-    }
+    ) -> Result<Vec<DeadLetterHead>>;
 
-    /// Counts the matching dead letters. The default implementation reads all of them, so a store
-    /// with a database should override it.
-    async fn count(&self, filter: &DeadLetterFilter) -> Result<u64> {
-        let mut count = 0;
-        let mut after = None;
-        loop {
-            let page = self.list(filter, after, PAGE_LETTERS).await?;
-            let Some(last) = page.last() else { return Ok(count) };
-            after = Some(last.id);
-            count += page.len() as u64;
-        }
-    }
+    /// Counts the matching dead letters.
+    async fn count(&self, filter: &DeadLetterFilter) -> Result<u64>;
 
     /// Marks matching `Parked` and `Skipped` dead letters as `Requeued`. Returns how many changed.
     /// Malformed dead letters stay as they are, so that a parked one keeps blocking its key.
@@ -434,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reason_of_an_older_release_reads_as_before() {
+    fn a_reason_without_a_code_is_all_text() {
         for text in ["refused", "[error] refused", "[10.0.0.1] refused", "key [net.login] x"] {
             let letter = make_letter(text.to_owned());
             assert_eq!((letter.code_id(), letter.reason_text()), (None, text));

@@ -178,17 +178,16 @@ impl DocumentBatch {
         let Document { id, partition_key, ttl_seconds, .. } = document;
         if *partition_key != self.partition_key {
             return Err(Error::permanent(format!(
-                "document {id} has the partition key {partition_key:?}, but its batch has {:?}; \
-                 use one commit for each partition key",
+                "document {id} has the partition key {partition_key:?}, but its batch has {:?}",
                 self.partition_key
-            )));
+            ))
+            .with_remedy("use one commit for each partition key"));
         }
         if *ttl_seconds != -1 && !(1..=i64::from(i32::MAX)).contains(ttl_seconds) {
             return Err(Error::permanent(format!(
-                "document {id} has a time to live of {ttl_seconds} s; use -1 (never expires) or 1 \
-                 to {}",
-                i32::MAX
-            )));
+                "document {id} has a time to live of {ttl_seconds} s"
+            ))
+            .with_remedy(format!("use -1 (never expires) or 1 to {}", i32::MAX)));
         }
         Ok(())
     }

@@ -53,8 +53,10 @@ impl EntraCredential {
         client_id: Option<String>,
         client_secret: Option<Secret>,
     ) -> Result<Self> {
-        let missing =
-            |key| Error::for_setting(key, "is missing; credential = \"client-secret\" needs it");
+        let missing = |key| {
+            Error::for_setting(key, "is missing")
+                .with_remedy("credential = \"client-secret\" needs it")
+        };
         match credential {
             Some("client-secret") => Ok(Self::ClientSecret {
                 tenant_id: tenant_id.ok_or_else(|| missing("tenant_id"))?,
@@ -68,13 +70,8 @@ impl EntraCredential {
             Some("managed-identity") => Ok(Self::ManagedIdentity { client_id }),
             Some("workload-identity") => Ok(Self::WorkloadIdentity { tenant_id, client_id }),
             Some("azure-cli") => Ok(Self::AzureCli { tenant_id }),
-            _ => Err(Error::for_setting(
-                "credential",
-                format!(
-                    "is missing or unknown; auth = \"entra\" needs one of {}",
-                    Self::KINDS.join(", ")
-                ),
-            )),
+            _ => Err(Error::for_setting("credential", "is missing or unknown")
+                .with_remedy(format!("auth = \"entra\" needs one of {}", Self::KINDS.join(", ")))),
         }
     }
 }

@@ -88,10 +88,10 @@ impl Headers {
         let token = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
         if let Some(at) = name.bytes().position(|b| !token(b)) {
             return Err(Error::permanent(format!(
-                "header name {name:?} has an illegal character at byte {}; use letters, digits \
-                 and !#$%&'*+-.^_`|~",
+                "header name {name:?} has an illegal character at byte {}",
                 at + 1
-            )));
+            ))
+            .with_remedy("use letters, digits and !#$%&'*+-.^_`|~"));
         }
         if value.len() > MAX_HEADER_VALUE_BYTES {
             return Err(Error::permanent(format!(
@@ -101,17 +101,17 @@ impl Headers {
         }
         if value.chars().any(|c| c.is_control() && c != '\t') {
             return Err(Error::permanent(format!(
-                "value of header {name} has a control character; encode or remove it"
-            )));
+                "value of header {name} has a control character"
+            ))
+            .with_remedy("encode or remove it"));
         }
         if let Some(slot) = self.0.iter_mut().find(|(have, _)| have.eq_ignore_ascii_case(name)) {
             slot.1 = value.into();
             return Ok(());
         }
         if self.0.len() == MAX_HEADERS {
-            return Err(Error::permanent(format!(
-                "the event has more than {MAX_HEADERS} headers; remove some"
-            )));
+            return Err(Error::permanent(format!("the event has more than {MAX_HEADERS} headers"))
+                .with_remedy("remove some"));
         }
         self.0.push((name.into(), value.into()));
         Ok(())
@@ -289,12 +289,12 @@ impl NewEventBuilder {
     pub fn build(self) -> Result<NewEvent> {
         if self.payload.len() > MAX_PAYLOAD_BYTES {
             return Err(Error::permanent(format!(
-                "payload of {} (key {}) has {} bytes, but only {MAX_PAYLOAD_BYTES} are allowed; \
-                 store the content elsewhere and send a reference",
+                "payload of {} (key {}) has {} bytes, but only {MAX_PAYLOAD_BYTES} are allowed",
                 self.event_type,
                 self.key,
                 self.payload.len()
-            )));
+            ))
+            .with_remedy("store the content elsewhere and send a reference"));
         }
         let content_type = match self.content_type {
             Some(content_type) => content_type,
@@ -318,7 +318,8 @@ fn to_due_time(time: SystemTime) -> Result<Timestamp> {
     let since = time.duration_since(SystemTime::UNIX_EPOCH).ok();
     let ms = since.and_then(|since| u64::try_from(since.as_nanos().div_ceil(1_000_000)).ok());
     ms.filter(|ms| *ms <= MAX_NOT_BEFORE_MS).map(Timestamp::from_millis).ok_or_else(|| {
-        Error::permanent("not_before is outside the years 1970 to 9999; check the time's unit")
+        Error::permanent("not_before is outside the years 1970 to 9999")
+            .with_remedy("check the time's unit")
     })
 }
 

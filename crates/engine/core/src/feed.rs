@@ -147,7 +147,5 @@ pub trait Feed: Send + Sync {
 
     /// Returns the delayed events, which enter this feed when they are due. Returns `None` if the
     /// store refuses delayed events.
-    fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
-        None
-    }
+    fn later_events(&self) -> Option<Arc<dyn LaterEvents>>;
 }

@@ -11,8 +11,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use crate::{
-    Batch, BatchLimit, Clock, ConsumerName, ErrorKind, Feed, FeedPage, LaterEvents, PartitionId,
-    Position, ReadOutcome, Reader, Result, Source, StartFrom, Successor, Timestamp,
+    Batch, BatchLimit, Clock, ConsumerName, Duty, DutyTurn, ErrorKind, Feed, FeedPage, LaterEvents,
+    PartitionId, Position, ReadOutcome, Reader, Result, Source, StartFrom, Successor, Timestamp,
 };
 
 const ONE_RECORD: BatchLimit = BatchLimit { records: 1, bytes: 1 };
@@ -115,6 +115,10 @@ impl<F: Feed + ?Sized + 'static> Source for FeedSource<F> {
 
     fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
         self.feed.later_events()
+    }
+
+    async fn work_on(&self, _: Duty) -> Result<DutyTurn> {
+        Ok(DutyTurn::Done)
     }
 
     async fn mark(&self, partition: &PartitionId) -> Result<Position> {
@@ -363,6 +367,10 @@ mod tests {
 
         async fn position_at(&self, _: &PartitionId, _: Timestamp) -> Result<Position> {
             Ok(Position::START)
+        }
+
+        fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
+            None
         }
 
         fn watches(&self) -> bool {

@@ -99,7 +99,6 @@ struct EntryBody {
     #[serde(flatten)]
     action: Action,
     controls: Vec<ActiveControl>,
-    /// Releases up to 0.1.2 ignore this field.
     #[serde(default, skip_serializing_if = "Json::is_null")]
     facts: Json,
 }
@@ -123,9 +122,9 @@ impl dyn History {
         Ok(entry.map(|entry| (entry.number, entry.controls)).unwrap_or_default())
     }
 
-    /// Records `action`, removes the controls that `remove` selects, and then sets each control of
-    /// `add` that is not in force. Returns the new history entry's number. Each text of `action` is
-    /// cut to [`MAX_HISTORY_TEXT_BYTES`].
+    /// Records `action` with its [`facts`](HistoryEntry::facts), removes the controls that `remove`
+    /// selects, and then sets each control of `add` that is not in force. Returns the new history
+    /// entry's number. Each text of `action` is cut to [`MAX_HISTORY_TEXT_BYTES`].
     ///
     /// # Errors
     /// Fails like `list`, and with `Permanent` if the controls would exceed
@@ -134,16 +133,6 @@ impl dyn History {
     /// # Cancellation
     /// The entry may or may not be written. Repeating the call gives the same controls.
     pub async fn record(
-        &self,
-        action: Action,
-        remove: &(dyn Fn(&Control) -> bool + Sync),
-        add: &[Control],
-    ) -> Result<u64> {
-        self.record_with_facts(action, Json::Null, remove, add).await
-    }
-
-    /// Works like `record`, and stores [`HistoryEntry::facts`].
-    pub async fn record_with_facts(
         &self,
         mut action: Action,
         facts: Json,
@@ -178,7 +167,8 @@ impl dyn History {
                 return Ok(number);
             }
         }
-        Err(Error::transient("cannot write the history: too many concurrent writers; try again"))
+        Err(Error::transient("cannot write the history: too many concurrent writers")
+            .with_remedy("try again"))
     }
 }
 
@@ -189,9 +179,9 @@ fn format_body(body: &EntryBody, is_growing: bool) -> Result<String> {
     let text = serde_json::to_string(body).expect("texts serialise");
     if text.len() > MAX_HISTORY_ENTRY_BYTES / if is_growing { 2 } else { 1 } {
         return Err(Error::permanent(format!(
-            "cannot store the controls: there are too many pauses and other controls ({count}); \
-             resume some keys, or pause the whole sink instead"
-        )));
+            "cannot store the controls: there are too many pauses and other controls ({count})"
+        ))
+        .with_remedy("resume some keys, or pause the whole sink instead"));
     }
     Ok(text)
 }

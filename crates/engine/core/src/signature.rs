@@ -43,7 +43,9 @@ impl VerificationKeys {
         let keys = texts.into_iter().map(|text| VerificationKey::parse(text.as_ref().trim()));
         let keys = keys.collect::<Result<Vec<_>>>()?;
         if keys.is_empty() {
-            return Err(Error::permanent("no verification key was given; pass at least one"));
+            return Err(
+                Error::permanent("no verification key was given").with_remedy("pass at least one")
+            );
         }
         Ok(Self(keys))
     }

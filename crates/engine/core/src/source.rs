@@ -9,8 +9,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 
 use crate::{
-    Batch, BatchLimit, ConsumerName, Duty, DutyTurn, Error, LaterEvents, PartitionId, Position,
-    Result, Timestamp,
+    Batch, BatchLimit, ConsumerName, Duty, DutyTurn, LaterEvents, PartitionId, Position, Result,
+    Timestamp,
 };
 
 /// Where a reader begins.
@@ -73,23 +73,13 @@ pub trait Source: Send + Sync {
         from: StartFrom,
     ) -> Result<Box<dyn Reader>>;
 
-    /// Returns the delayed events that wait to enter this source, if the source supports them. A
-    /// source that wraps another source must forward this call, or its relay never publishes
-    /// delayed events.
-    fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
-        None
-    }
+    /// Returns the delayed events that wait to enter this source, if the source supports them.
+    fn later_events(&self) -> Option<Arc<dyn LaterEvents>>;
 
     /// Returns a mark: a position that follows every event committed in `partition` so far. Only
     /// [`has_passed`](Self::has_passed) can interpret the mark. A relay needs both methods for
-    /// `run_once`, so a source that wraps another source must forward both.
-    ///
-    /// # Errors
-    /// `Unsupported` by default.
-    async fn mark(&self, partition: &PartitionId) -> Result<Position> {
-        let _ = partition;
-        Err(Error::unsupported("this source cannot tell what is pending; run its relay steadily"))
-    }
+    /// `run_once`.
+    async fn mark(&self, partition: &PartitionId) -> Result<Position>;
 
     /// Returns whether a consumer at `checkpoint` has nothing left to read before `mark`. For a
     /// partition that ended before the mark, the answer is always false, because its successors
@@ -100,19 +90,13 @@ pub trait Source: Send + Sync {
         partition: &PartitionId,
         checkpoint: &Position,
         mark: &Position,
-    ) -> Result<bool> {
-        let _ = (consumer, partition, checkpoint, mark);
-        Ok(false)
-    }
+    ) -> Result<bool>;
 
     /// Takes a single run's turn at a duty that the source does by itself in a steady relay.
     ///
     /// # Errors
     /// `Permanent`, with the remedy, if the duty needs an operator.
-    async fn work_on(&self, duty: Duty) -> Result<DutyTurn> {
-        let _ = duty;
-        Ok(DutyTurn::Done)
-    }
+    async fn work_on(&self, duty: Duty) -> Result<DutyTurn>;
 }
 
 /// A future that ends when the source's settings have changed, so that the records which a reader

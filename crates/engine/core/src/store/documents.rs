@@ -57,9 +57,9 @@ impl Pager {
         match text.get(..16).and_then(|digits| i64::from_str_radix(digits, 16).ok()) {
             Some(after) if first.format_continuation(after) == *text => Ok(Self { after, ..first }),
             _ => Err(Error::permanent(
-                "the continuation token is for another store or document type; start again at the \
-                 first page",
-            )),
+                "the continuation token is for another store or document type",
+            )
+            .with_remedy("start again at the first page")),
         }
     }
 

@@ -149,7 +149,9 @@ impl Attempt {
 
 /// Returns the error for an event that stays [`Claim::Unfinished`].
 pub fn unfinished_error() -> Error {
-    Error::transient("another handler has this event; try again").with_code(INBOX_LOCKED)
+    Error::transient("another handler has this event")
+        .with_remedy("try again")
+        .with_code(INBOX_LOCKED)
 }
 
 /// Why a store's inbox rolls back.

@@ -21,9 +21,8 @@ pub use headers::{HeaderValues, encode_headers};
 pub use numbers::{to_duration, to_i64, to_timestamp};
 pub use probes::{PROBE_INTERVAL, ProbePace, choose_probe_interval};
 pub use row::{Cells, EventColumns, RowDecoder};
-pub use rules::CountedBy;
 pub use rules::{
-    LeaseKey, StateChange, check_raise, fenced_error, find_successor, moved_back_error,
+    CountedBy, LeaseKey, StateChange, check_raise, fenced_error, find_successor, moved_back_error,
     still_active_error, unknown_partition_error,
 };
 pub use sizes::{check_append_count, count_fitting, split_by_bytes};

@@ -75,10 +75,11 @@ impl<'a> EventColumns<'a> {
         let reason = format!(
             "{event} has {length} bytes and is over the limit ({MAX_PAYLOAD_BYTES} for the \
              payload, {MAX_HEADERS_JSON_BYTES} for the headers); the dead letter keeps only \
-             its first {} bytes; store the content elsewhere and send a reference",
+             its first {} bytes",
             head.len()
         );
-        let reason = crate::codes::LETTERS_OVERSIZE.notice(reason).to_reason();
+        let remedy = "store the content elsewhere and send a reference";
+        let reason = crate::codes::LETTERS_OVERSIZE.notice(reason).with_remedy(remedy).to_reason();
         Self { payload: Some(head), ..*self }.to_malformed(position, appended_at, reason)
     }
 

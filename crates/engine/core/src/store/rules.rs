@@ -49,9 +49,8 @@ pub fn moved_back_error(consumer: &str, partition: &PartitionId, to: &Position) 
 
 /// Returns the error for removing a consumer whose relay still holds a lease.
 pub fn still_active_error(consumer: &str, partition: &str) -> Error {
-    Error::transient(format!(
-        "consumer {consumer} is still active in partition {partition}; stop its relays first"
-    ))
+    Error::transient(format!("consumer {consumer} is still active in partition {partition}"))
+        .with_remedy("stop its relays first")
 }
 
 /// Returns the error for a partition that the outbox never had.

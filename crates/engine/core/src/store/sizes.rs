@@ -10,9 +10,10 @@ use crate::{Error, NewEvent, Result};
 pub fn check_append_count(events: &[NewEvent]) -> Result<()> {
     if events.len() > MAX_APPEND_EVENTS {
         return Err(Error::permanent(format!(
-            "the append has {} events, but only {MAX_APPEND_EVENTS} are allowed; split it",
+            "the append has {} events, but only {MAX_APPEND_EVENTS} are allowed",
             events.len()
-        )));
+        ))
+        .with_remedy("split it"));
     }
     Ok(())
 }
