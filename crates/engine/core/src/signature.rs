@@ -13,6 +13,7 @@ use sha2::Sha256;
 
 use crate::{Error, Result};
 
+/// How the text of an HMAC key begins.
 pub const HMAC_PREFIX: &str = "whsec_";
 const ED25519_PREFIX: &str = "whpk_";
 /// The default for how far the sender's clock may be off, as in the reference implementations.
@@ -39,6 +40,7 @@ type Content<'a> = (&'a str, &'a str, &'a [u8]);
 pub struct VerificationKeys(Vec<VerificationKey>);
 
 impl VerificationKeys {
+    /// Parses the keys, or fails with `Permanent` if one is invalid or none is given.
     pub fn parse(texts: impl IntoIterator<Item: AsRef<str>>) -> Result<Self> {
         let keys = texts.into_iter().map(|text| VerificationKey::parse(text.as_ref().trim()));
         let keys = keys.collect::<Result<Vec<_>>>()?;
@@ -50,6 +52,7 @@ impl VerificationKeys {
         Ok(Self(keys))
     }
 
+    /// Returns the number of keys.
     pub fn count(&self) -> usize {
         self.0.len()
     }
@@ -108,6 +111,7 @@ impl VerificationKey {
 pub struct HmacKey(Hmac<Sha256>);
 
 impl HmacKey {
+    /// Parses a key in base64, with or without [`HMAC_PREFIX`].
     pub fn parse(text: &str) -> Result<Self> {
         let bad = |what: String| Error::permanent(format!("signing key whsec_… {what}"));
         let encoded = text.strip_prefix(HMAC_PREFIX).unwrap_or(text);
@@ -120,6 +124,7 @@ impl HmacKey {
         Ok(Self(mac))
     }
 
+    /// Appends a message's signature to `out`, in the form `v1,BASE64`.
     pub fn append_signature(&self, out: &mut String, id: &str, timestamp: &str, body: &[u8]) {
         out.push_str("v1,");
         STANDARD.encode_string(self.compute_mac(id, timestamp, body).finalize().into_bytes(), out);
@@ -135,10 +140,12 @@ impl HmacKey {
     }
 }
 
+/// Returns the bytes that a signature covers: `id.timestamp.body`.
 pub fn signed_content(id: &str, timestamp: &str, body: &[u8]) -> Vec<u8> {
     [id.as_bytes(), timestamp.as_bytes(), body].join(&b'.')
 }
 
+/// Decodes the base64 of a key or a signature.
 pub fn decode(text: &str) -> Option<Vec<u8>> {
     LENIENT.decode(text).ok()
 }
