@@ -51,7 +51,8 @@ impl InvariantChecker {
                 .take_while(|record| record.position.as_bytes() <= position.as_bytes());
             for record in covered {
                 let id = record.event.id();
-                if !settled[at].contains(&id) && simulation.rules[at].filter.is_match(&record.event)
+                if !settled[at].contains(&id)
+                    && simulation.sink_options[at].filter.is_match(&record.event)
                 {
                     return Err(format!(
                         "the checkpoint of {} in partition {} covers event {id} at {}, which is \
@@ -84,8 +85,8 @@ impl InvariantChecker {
 /// The end: the oracle's verdict over everything that was ever committed, for each broker.
 pub(crate) fn compute_verdict(simulation: &Simulation, committed: &[Event]) -> Verdict {
     let mut verdict = Verdict::default();
-    for (broker, rules) in simulation.brokers.iter().zip(&simulation.rules) {
-        let wanted = committed.iter().filter(|event| rules.filter.is_match(event));
+    for (broker, options) in simulation.brokers.iter().zip(&simulation.sink_options) {
+        let wanted = committed.iter().filter(|event| options.filter.is_match(event));
         let appended: Vec<_> = wanted
             .map(|event| AppendedEvent { message: ReceivedMessage::from_event(event) })
             .collect();
@@ -104,8 +105,8 @@ pub(crate) async fn check_rules(
     let counts = simulation.store.count_filtered().await.map_err(|error| error.chain())?;
     let due: HashMap<_, _> = committed.iter().map(|one| (one.id(), one.not_before())).collect();
     for (at, name) in SINKS.iter().enumerate() {
-        let rules = &simulation.rules[at];
-        let filtered = committed.iter().filter(|event| !rules.filter.is_match(event)).count();
+        let options = &simulation.sink_options[at];
+        let filtered = committed.iter().filter(|event| !options.filter.is_match(event)).count();
         if counts.get(&consumer(name)).copied().unwrap_or(0) != filtered as u64 {
             return Err(format!("{name} left out {filtered} events, but the store has {counts:?}"));
         }
@@ -114,7 +115,7 @@ pub(crate) async fn check_rules(
                 return Err(format!("{name} got event {} before its time", one.event.id()));
             }
         }
-        let Some(rate) = rules.rate else { continue };
+        let Some(rate) = options.rate else { continue };
         let most = rate.per_second as usize * 11;
         let times = simulation.attempts[at].lock().expect("no holder panics");
         if times.windows(most + 1).any(|run| run[most] - run[0] < Duration::from_secs(10)) {

@@ -200,7 +200,9 @@ impl Scenario {
         let [actor, verb, detail, reason] = ["operator", "change", "", ""].map(str::to_owned);
         let history: &dyn History = &self.simulation.store;
         let action = Action { actor, verb, detail, reason };
-        let recorded = history.record(action, &|_| control.is_none(), control.as_slice()).await;
+        let recorded = history
+            .record(action, Default::default(), &|_| control.is_none(), control.as_slice())
+            .await;
         recorded.expect("the memory store records");
     }
 

@@ -13,9 +13,7 @@ use postrider_core::{
     Capabilities, Chain, Clock, EventField, EventFilter, FeedSource, Outcome, PollInterval,
     Publish, Result, RetentionPolicy, RetryPolicy, Sink,
 };
-use postrider_relay::{
-    Keeper, RateLimit, Relay, RelayOptions, RelayStatus, Retain, SinkOptions, SinkRules,
-};
+use postrider_relay::{Keeper, RateLimit, Relay, RelayOptions, RelayStatus, Retain, SinkOptions};
 use postrider_sink_memory::MemorySink;
 use postrider_store_memory::MemoryStore;
 use rand::rngs::StdRng;
@@ -36,7 +34,7 @@ pub(crate) struct Simulation {
     pub(crate) store: MemoryStore,
     /// One behind each of the relay's sinks.
     pub(crate) brokers: [MemorySink; SINKS.len()],
-    pub(crate) rules: [SinkRules; SINKS.len()],
+    pub(crate) sink_options: [SinkOptions; SINKS.len()],
     pub(crate) attempts: [Attempts; SINKS.len()],
     /// Events older than this are pruned, if any are.
     keep: Option<Duration>,
@@ -61,16 +59,16 @@ impl RunningRelay {
     }
 }
 
-fn choose_rules(rng: &mut StdRng) -> SinkRules {
-    let mut rules = SinkRules::default();
+fn choose_options(name: &str, rng: &mut StdRng) -> SinkOptions {
+    let mut options = SinkOptions::new(consumer(name));
     if rng.random() {
-        rules.filter = EventFilter::default()
+        options.filter = EventFilter::default()
             .include(EventField::Type, [["order.*", "*.paid"][rng.random_range(0..2)]])
             .exclude(EventField::Key, [format!("k{}*", rng.random_range(0..4))]);
     }
     // A scenario appends about 25 events a second.
-    rules.rate = rng.random::<bool>().then(|| RateLimit::new(rng.random_range(5..40)));
-    rules
+    options.rate = rng.random::<bool>().then(|| RateLimit::new(rng.random_range(5..40)));
+    options
 }
 
 impl Simulation {
@@ -94,7 +92,7 @@ impl Simulation {
         Self {
             store: MemoryStore::seeded(partitions, Arc::clone(&clock), rng.random()),
             brokers,
-            rules: SINKS.map(|_| choose_rules(&mut rng)),
+            sink_options: SINKS.map(|name| choose_options(name, &mut rng)),
             attempts: Default::default(),
             keep,
             injector: FaultInjector::new(rng.random(), FaultRates::CALM, Arc::clone(&clock)),
@@ -125,8 +123,7 @@ impl Simulation {
             options,
         )
         .clock(Arc::clone(&self.clock));
-        for (at, name) in SINKS.iter().enumerate() {
-            let mut sink = SinkOptions::new(consumer(name));
+        for (at, mut sink) in self.sink_options.clone().into_iter().enumerate() {
             sink.publish_timeout = Duration::from_secs(2);
             sink.retry = RetryPolicy::default()
                 .max_attempts(self.rng.random_range(2..=6))
@@ -137,7 +134,7 @@ impl Simulation {
                 clock: Arc::clone(&self.clock),
                 attempts: Arc::clone(&self.attempts[at]),
             };
-            builder = builder.sink_with_rules(sink, self.rules[at].clone(), Arc::new(shared));
+            builder = builder.sink(sink, Arc::new(shared));
         }
         let relay = builder.build().expect("the simulation's options are valid");
         let stop = CancellationToken::new();

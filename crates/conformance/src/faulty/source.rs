@@ -8,8 +8,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use postrider_core::{
     BatchLimit, ConsumerName, Duty, DutyTurn, Error, EventId, Key, LaterCounts, LaterEvent,
-    LaterEvents, Moved, PartitionId, Position, ReadOutcome, Reader, Result, Source, StartFrom,
-    Timestamp,
+    LaterEvents, Moved, PartitionId, Position, ReadOutcome, Reader, Recall, Result, Source,
+    StartFrom, Timestamp,
 };
 
 use super::{FaultInjector, Faulty, InjectedFault};
@@ -109,5 +109,13 @@ impl Reader for FaultyReader {
 
     fn confirmed(&mut self, position: &Position) {
         self.inner.confirmed(position);
+    }
+
+    fn is_at_barrier(&self) -> bool {
+        self.inner.is_at_barrier()
+    }
+
+    fn watch_recall(&mut self) -> Recall {
+        self.inner.watch_recall()
     }
 }

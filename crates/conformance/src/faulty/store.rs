@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use postrider_core::store::CountedBy;
 use postrider_core::{
     Acquired, Advance, AttemptLog, BatchLimit, Checkpoint, Checkpoints, ConsumerName,
     ConsumerProgress, DeadLetter, DeadLetterFilter, DeadLetterHead, DeadLetterId, DeadLetterState,
-    DeadLetters, GroupName, HeldLease, History, HistoryRow, Key, LeaseInfo, Leases, NewDeadLetter,
-    PartitionId, Position, Pruned, RelayId, Renewal, Result, Retention, RetentionPolicy, Successor,
-    Tally,
+    DeadLetters, GroupName, Heartbeat, HeldLease, History, HistoryRow, Key, LeaseInfo, Leases,
+    NewDeadLetter, PartitionId, Position, Pruned, PruningDelay, RelayId, Result, Retention,
+    RetentionPolicy, Successor, Tally,
 };
 
 use super::Faulty;
@@ -42,8 +43,25 @@ impl<S: Leases + ?Sized> Leases for Faulty<S> {
             .await
     }
 
-    async fn renew(&self, leases: &[&HeldLease], ttl: Duration) -> Result<Vec<Renewal>> {
-        self.call_with_faults("renewing leases", self.inner.renew(leases, ttl)).await
+    async fn relays(&self, group: &GroupName) -> Result<Vec<RelayId>> {
+        self.call_with_faults("listing relays", self.inner.relays(group)).await
+    }
+
+    async fn heartbeat(
+        &self,
+        group: &GroupName,
+        leases: &[&HeldLease],
+        ttl: Duration,
+    ) -> Result<Heartbeat> {
+        self.call_with_faults("renewing leases", self.inner.heartbeat(group, leases, ttl)).await
+    }
+
+    fn poll_interval(&self) -> Duration {
+        self.inner.poll_interval()
+    }
+
+    fn idle_poll_interval(&self, ttl: Duration) -> Duration {
+        self.inner.idle_poll_interval(ttl)
     }
 
     async fn release(&self, lease: &HeldLease) -> Result<()> {
@@ -112,18 +130,6 @@ impl<S: Checkpoints + ?Sized> Checkpoints for Faulty<S> {
         self.call_with_faults("renaming a consumer", self.inner.rename_consumer(old, new)).await
     }
 
-    async fn advance_filtered(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        to: &Position,
-        tally: Tally,
-        filtered: u64,
-    ) -> Result<()> {
-        let call = self.inner.advance_filtered(lease, consumer, to, tally, filtered);
-        self.call_with_faults("moving a checkpoint", call).await
-    }
-
     async fn advance_together(
         &self,
         consumer: &ConsumerName,
@@ -131,6 +137,14 @@ impl<S: Checkpoints + ?Sized> Checkpoints for Faulty<S> {
     ) -> Result<Vec<PartitionId>> {
         let call = self.inner.advance_together(consumer, advances);
         self.call_with_faults("moving checkpoints", call).await
+    }
+
+    async fn list_losses(&self) -> Result<Vec<String>> {
+        self.call_with_faults("listing losses", self.inner.list_losses()).await
+    }
+
+    async fn clear_losses(&self, consumer: &ConsumerName) -> Result<bool> {
+        self.call_with_faults("clearing losses", self.inner.clear_losses(consumer)).await
     }
 
     async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {
@@ -169,14 +183,14 @@ impl<S: DeadLetters + ?Sized> DeadLetters for Faulty<S> {
             .await
     }
 
-    async fn released_after(
+    async fn released(
         &self,
         consumer: &ConsumerName,
         partition: &PartitionId,
-        after: DeadLetterId,
+        after: Option<DeadLetterId>,
         limit: BatchLimit,
     ) -> Result<Vec<DeadLetter>> {
-        let released = self.inner.released_after(consumer, partition, after, limit);
+        let released = self.inner.released(consumer, partition, after, limit);
         self.call_with_faults("reading released letters", released).await
     }
 
@@ -185,29 +199,10 @@ impl<S: DeadLetters + ?Sized> DeadLetters for Faulty<S> {
         lease: &HeldLease,
         consumer: &ConsumerName,
         ids: &[DeadLetterId],
+        counted_by: CountedBy,
     ) -> Result<()> {
-        self.call_with_faults("resolving", self.inner.resolve(lease, consumer, ids)).await
-    }
-
-    async fn resolve_uncounted(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        ids: &[DeadLetterId],
-    ) -> Result<u64> {
-        self.call_with_faults("resolving", self.inner.resolve_uncounted(lease, consumer, ids)).await
-    }
-
-    async fn refuse(
-        &self,
-        lease: &HeldLease,
-        id: DeadLetterId,
-        state: DeadLetterState,
-        reason: &str,
-        attempts: u32,
-    ) -> Result<()> {
-        let refused = self.inner.refuse(lease, id, state, reason, attempts);
-        self.call_with_faults("refusing a letter", refused).await
+        let call = self.inner.resolve(lease, consumer, ids, counted_by);
+        self.call_with_faults("resolving", call).await
     }
 
     async fn list(
@@ -217,6 +212,10 @@ impl<S: DeadLetters + ?Sized> DeadLetters for Faulty<S> {
         limit: usize,
     ) -> Result<Vec<DeadLetter>> {
         self.call_with_faults("listing letters", self.inner.list(filter, after, limit)).await
+    }
+
+    async fn count(&self, filter: &DeadLetterFilter) -> Result<u64> {
+        self.call_with_faults("counting letters", self.inner.count(filter)).await
     }
 
     async fn requeue(&self, filter: &DeadLetterFilter) -> Result<u64> {
@@ -241,18 +240,7 @@ impl<S: DeadLetters + ?Sized> DeadLetters for Faulty<S> {
             .await
     }
 
-    async fn park_with_logs(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        letters: &[NewDeadLetter],
-        logs: &[AttemptLog],
-    ) -> Result<u64> {
-        let call = self.inner.park_with_logs(lease, consumer, letters, logs);
-        self.call_with_faults("parking", call).await
-    }
-
-    async fn refuse_with_log(
+    async fn refuse(
         &self,
         lease: &HeldLease,
         id: DeadLetterId,
@@ -261,7 +249,7 @@ impl<S: DeadLetters + ?Sized> DeadLetters for Faulty<S> {
         attempts: u32,
         log: &AttemptLog,
     ) -> Result<()> {
-        let call = self.inner.refuse_with_log(lease, id, state, reason, attempts, log);
+        let call = self.inner.refuse(lease, id, state, reason, attempts, log);
         self.call_with_faults("refusing a letter", call).await
     }
 
@@ -286,6 +274,19 @@ impl<S: Retention + ?Sized> Retention for Faulty<S> {
     async fn prune(&self, lease: Option<&HeldLease>, policy: &RetentionPolicy) -> Result<Pruned> {
         self.call_with_faults("pruning", self.inner.prune(lease, policy)).await
     }
+
+    async fn has_prunable(&self, keep: Duration) -> Result<bool> {
+        self.call_with_faults("looking for old events", self.inner.has_prunable(keep)).await
+    }
+
+    fn explain_delay(&self) -> Option<PruningDelay> {
+        self.inner.explain_delay()
+    }
+
+    async fn has_hidden_events(&self, horizon: &Position, counted: u64) -> Result<bool> {
+        let call = self.inner.has_hidden_events(horizon, counted);
+        self.call_with_faults("looking for old events", call).await
+    }
 }
 
 #[async_trait]
@@ -296,5 +297,9 @@ impl<S: History + ?Sized> History for Faulty<S> {
 
     async fn read_rows(&self, before: Option<u64>, limit: usize) -> Result<Vec<HistoryRow>> {
         self.call_with_faults("reading the history", self.inner.read_rows(before, limit)).await
+    }
+
+    fn history_poll_interval(&self) -> Duration {
+        self.inner.history_poll_interval()
     }
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_core::{
-    Acquired, Batch, BatchLimit, Checkpoints, ConsumerName, HeldLease, PartitionId, Position,
-    ReadOutcome, Reader, RelayStore, Result, Source, StartFrom, Tally,
+    Acquired, Batch, BatchLimit, Checkpoints, ConsumerName, Duty, DutyTurn, HeldLease, LaterEvents,
+    PartitionId, Position, ReadOutcome, Reader, RelayStore, Result, Source, StartFrom, Tally,
 };
 
 use crate::samples::{WHOLE, consumer, group, relay};
@@ -85,6 +85,28 @@ impl Source for LogConsumers {
         let start = self.checkpoints.checkpoint(&name, partition).await?;
         let from = StartFrom::After(start.expect("each consumer has begun").position);
         self.open_as(name, partition, from).await
+    }
+
+    fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
+        self.source.later_events()
+    }
+
+    async fn mark(&self, partition: &PartitionId) -> Result<Position> {
+        self.source.mark(partition).await
+    }
+
+    async fn has_passed(
+        &self,
+        consumer: &ConsumerName,
+        partition: &PartitionId,
+        checkpoint: &Position,
+        mark: &Position,
+    ) -> Result<bool> {
+        self.source.has_passed(consumer, partition, checkpoint, mark).await
+    }
+
+    async fn work_on(&self, duty: Duty) -> Result<DutyTurn> {
+        self.source.work_on(duty).await
     }
 }
 

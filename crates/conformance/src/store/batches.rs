@@ -1,7 +1,4 @@
-//! What a store promises of batches of documents, beyond what earlier releases' suites checked.
-//!
-//! Invariant: these behaviours run only with `REQUIRES_OPTIONAL`, so a store that passed an earlier
-//! suite still passes.
+//! What a store promises of batches of documents: conflicts, versions and limits.
 
 use std::collections::HashSet;
 
@@ -17,10 +14,6 @@ use crate::samples::{event, event_with_id, fresh_id};
 use DocumentOperation::{Create, Delete, Replace};
 
 async fn start<H: StoreHarness>() -> Option<H> {
-    if !H::REQUIRES_OPTIONAL {
-        eprintln!("skipped: the harness does not set REQUIRES_OPTIONAL");
-        return None;
-    }
     let harness = H::fresh(1).await;
     supports_documents(&harness).await.then_some(harness)
 }

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use postrider_core::store::CountedBy;
 use postrider_core::{
     Advance, Checkpoints, ConsumerProgress, DeadLetterFilter, DeadLetterState, DeadLetters,
     ErrorKind, Key, Leases, Tally,
@@ -40,7 +41,7 @@ pub async fn a_checkpoint_never_moves_back<H: StoreHarness>() {
     let records = read_all(&*store, &only).await;
     let held = acquire_lease(&harness, &only, "one", TTL).await;
     advance(&harness, &held, &sink, &records[1].position, 2).await;
-    let tally = Tally { published: 5, parked: 0 };
+    let tally = Tally { published: 5, parked: 0, filtered: 0 };
     let back = store.advance(&held, &sink, &records[0].position, tally).await;
     assert_eq!(back.map_err(|error| error.kind()), Err(ErrorKind::Permanent));
     let kept = store.checkpoint(&sink, &only).await.expect("readable").expect("written");
@@ -79,7 +80,7 @@ pub async fn progress_accounts_for_every_event<H: StoreHarness>() {
     let letters: Vec<_> =
         records[..3].iter().map(|record| dead_letter(record, DeadLetterState::Parked)).collect();
     store.park(&held, &sink, &letters).await.expect("parked");
-    let tally = Tally { published: 3, parked: 3 };
+    let tally = Tally { published: 3, parked: 3, filtered: 0 };
     store.advance(&held, &sink, &records[5].position, tally).await.expect("moved");
     assert_eq!(read_counts(&*store).await, [3, 3, 0, 4]);
     let found = store.progress().await.expect("readable");
@@ -87,8 +88,8 @@ pub async fn progress_accounts_for_every_event<H: StoreHarness>() {
     assert_eq!(found[0].oldest_pending_at, Some(records[6].appended_at));
     assert!(!found[0].ended);
     store.requeue(&filter_by_key("k0")).await.expect("requeued");
-    let free = store.released(&sink, &only, WHOLE).await.expect("readable");
-    store.resolve(&held, &sink, &[free[0].id]).await.expect("resolved");
+    let free = store.released(&sink, &only, None, WHOLE).await.expect("readable");
+    store.resolve(&held, &sink, &[free[0].id], CountedBy::Removal).await.expect("resolved");
     assert_eq!(read_counts(&*store).await, [4, 2, 0, 4]);
     store.discard(&filter_by_key("k1")).await.expect("dropped");
     store.skip(&filter_by_key("k2")).await.expect("skipped");
@@ -163,18 +164,14 @@ pub async fn filtered_events_are_counted_once_and_apart<H: StoreHarness>() {
     let sink = consumer("sink");
     let records = read_all(&*store, &only).await;
     let held = acquire_lease(&harness, &only, "one", TTL).await;
-    let tally = Tally { published: 1, parked: 0 };
+    let tally = Tally { published: 1, parked: 0, filtered: 2 };
     for at in [2, 2, 5, 5] {
-        store.advance_filtered(&held, &sink, &records[at].position, tally, 2).await.expect("moved");
+        store.advance(&held, &sink, &records[at].position, tally).await.expect("moved");
     }
     advance(&harness, &held, &sink, &records[6].position, 1).await;
     advance(&harness, &held, &consumer("other"), &records[6].position, 7).await;
     let kept = store.checkpoint(&sink, &only).await.expect("readable").expect("written");
     let filtered = store.count_filtered().await.expect("counted");
-    if super::is_skipped::<H>("counts of filtered events", !filtered.is_empty()) {
-        assert_eq!(kept.published, 7, "such a store counts them as published");
-        return;
-    }
     assert_eq!(kept.published, 3);
     assert_eq!(Vec::from_iter(filtered), [(sink, 4)]);
 }
@@ -197,8 +194,7 @@ pub async fn checkpoints_that_move_together_are_each_fenced<H: StoreHarness>() {
         let moves = partitions.iter().zip(places).map(|((lease, records), place)| Advance {
             lease: Arc::clone(lease),
             to: records[place].position.clone(),
-            tally: Tally { published: 1, parked: 0 },
-            filtered: 2,
+            tally: Tally { published: 1, parked: 0, filtered: 2 },
         });
         Vec::from_iter(moves)
     };
@@ -210,10 +206,6 @@ pub async fn checkpoints_that_move_together_are_each_fenced<H: StoreHarness>() {
         }
     };
     let moved = store.advance_together(&sink, &to_round([1; 4])).await.expect("written");
-    if !H::MOVES_CHECKPOINTS_TOGETHER {
-        assert_eq!(moved, []);
-        return expect_places([0; 4]).await;
-    }
     assert_eq!(moved.len(), 4);
     store.advance_together(&sink, &to_round([1; 4])).await.expect("repeated");
     expect_places([1; 4]).await;
@@ -226,8 +218,7 @@ pub async fn checkpoints_that_move_together_are_each_fenced<H: StoreHarness>() {
     expect_places([2, 2, 1, 1]).await;
 }
 
-/// The new name continues where the old one was, and its parked key stays blocked. A store may
-/// refuse a rename as `Unsupported`, unless it must have every optional capability.
+/// The new name continues where the old one was, and its parked key stays blocked.
 pub async fn a_renamed_consumer_keeps_its_checkpoint_and_its_dead_letters<H: StoreHarness>() {
     let harness = H::fresh(1).await;
     append(&harness, &[event("a", 1), event("b", 2)]).await;
@@ -241,10 +232,7 @@ pub async fn a_renamed_consumer_keeps_its_checkpoint_and_its_dead_letters<H: Sto
         store.park(&held, consumer, &letters).await.expect("parked");
         advance(&harness, &held, consumer, &records[1].position, 1).await;
     }
-    match store.rename_consumer(&old, &new).await {
-        Err(error) if error.kind() == ErrorKind::Unsupported && !H::REQUIRES_OPTIONAL => return,
-        result => result.expect("renamed"),
-    }
+    store.rename_consumer(&old, &new).await.expect("renamed");
     store.rename_consumer(&old, &new).await.expect("repeated");
     assert_eq!(store.checkpoint(&old, &only).await.expect("readable"), None);
     let kept = store.checkpoint(&new, &only).await.expect("readable").expect("kept");

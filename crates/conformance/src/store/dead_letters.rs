@@ -2,9 +2,11 @@
 //!
 //! Invariant: the dead letters of a key are released in the order in which they were written.
 
+use postrider_core::store::CountedBy;
 use postrider_core::{
-    BatchLimit, Checkpoints, DeadLetter, DeadLetterFilter, DeadLetterState, DeadLetters, Entry,
-    HeldLease, Leases, Malformed, NewDeadLetter, Record, Retention, RetentionPolicy,
+    AttemptLog, BatchLimit, Checkpoints, DeadLetter, DeadLetterFilter, DeadLetterState,
+    DeadLetters, Entry, HeldLease, Leases, Malformed, NewDeadLetter, Record, Retention,
+    RetentionPolicy,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +26,7 @@ pub(crate) fn dead_letter(record: &Record, state: DeadLetterState) -> NewDeadLet
         state,
         reason: "refused: 400 Bad Request".to_owned(),
         attempts: 2,
+        log: AttemptLog::default(),
     }
 }
 
@@ -76,7 +79,7 @@ impl<H: StoreHarness> DeadLetterFixture<H> {
     }
 
     async fn read_released(&self, limit: BatchLimit) -> Vec<DeadLetter> {
-        let letters = self.store.released(&consumer("sink"), &partition(0, 1), limit).await;
+        let letters = self.store.released(&consumer("sink"), &partition(0, 1), None, limit).await;
         letters.expect("readable")
     }
 
@@ -97,14 +100,18 @@ impl<H: StoreHarness> DeadLetterFixture<H> {
     async fn resolve(&self, numbers: &[u64]) {
         for number in numbers {
             let ids = self.filter_by_number(*number).await.ids;
-            let done = self.store.resolve(&self.lease, &consumer("sink"), &ids).await;
+            let done =
+                self.store.resolve(&self.lease, &consumer("sink"), &ids, CountedBy::Removal).await;
             done.expect("resolved");
         }
     }
 
     async fn refuse(&self, number: u64, state: DeadLetterState) {
         let id = self.filter_by_number(number).await.ids[0];
-        let done = self.store.refuse(&self.lease, id, state, "still refused", 3).await;
+        let done = self
+            .store
+            .refuse(&self.lease, id, state, "still refused", 3, &AttemptLog::default())
+            .await;
         done.expect("refused");
     }
 
@@ -171,7 +178,7 @@ pub async fn a_page_after_a_letter_leaves_out_the_keys_up_to_it<H: StoreHarness>
     let free_after = async |after| -> Vec<u64> {
         let sink = consumer("sink");
         let only = partition(0, 1);
-        let letters = fixture.store.released_after(&sink, &only, after, WHOLE).await;
+        let letters = fixture.store.released(&sink, &only, Some(after), WHOLE).await;
         letters.expect("readable").iter().map(event_number).collect()
     };
     assert_eq!(fixture.released_numbers().await, [1, 3, 5, 6, 7]);
@@ -200,15 +207,12 @@ pub async fn an_unreadable_entry_is_kept_and_never_released<H: StoreHarness>() {
     assert_eq!(fixture.released_numbers().await, [3]);
     requeue_all(&*fixture.store).await;
     assert_eq!(fixture.released_numbers().await, [3]);
-    // Stores that were written for earlier releases requeue such an entry, and still pass.
-    if H::REQUIRES_OPTIONAL {
-        let parked = DeadLetterFilter { state: Some(Parked), ..DeadLetterFilter::default() };
-        let heads = fixture.store.list_heads(&parked, None, 10).await.expect("listed");
-        let ids = Vec::from_iter(heads.iter().map(|head| head.event_id));
-        assert_eq!(ids, [None, None], "they stay parked, and have no event id");
-        assert_eq!(fixture.store.skip(&parked).await.expect("skipped"), 2);
-        assert_eq!(requeue_all(&*fixture.store).await, 0, "they stay skipped");
-    }
+    let parked = DeadLetterFilter { state: Some(Parked), ..DeadLetterFilter::default() };
+    let heads = fixture.store.list_heads(&parked, None, 10).await.expect("listed");
+    let ids = Vec::from_iter(heads.iter().map(|head| head.event_id));
+    assert_eq!(ids, [None, None], "they stay parked, and have no event id");
+    assert_eq!(fixture.store.skip(&parked).await.expect("skipped"), 2);
+    assert_eq!(requeue_all(&*fixture.store).await, 0, "they stay skipped");
     fixture.store.discard(&DeadLetterFilter::default()).await.expect("dropped");
     assert!(fixture.read_blocked(&["a"]).await.0.is_empty());
 }
@@ -263,16 +267,17 @@ pub async fn a_resolved_letter_counts_as_published<H: StoreHarness>() {
     for _ in 0..2 {
         fixture
             .store
-            .resolve(&fixture.lease, &sink, &ids)
+            .resolve(&fixture.lease, &sink, &ids, CountedBy::Removal)
             .await
             .expect("resolving again is no error");
         let kept = fixture.store.checkpoint(&sink, &partition(0, 1)).await.expect("readable");
         assert_eq!(kept.expect("written").published, 1);
     }
     let ids = fixture.filter_by_number(2).await.ids;
-    let uncounted = fixture.store.resolve_uncounted(&fixture.lease, &sink, &ids).await;
+    let removed = fixture.store.resolve(&fixture.lease, &sink, &ids, CountedBy::Checkpoint).await;
+    removed.expect("resolved");
     let kept = fixture.store.checkpoint(&sink, &partition(0, 1)).await.expect("readable");
-    assert_eq!(kept.expect("written").published + uncounted.expect("resolved"), 2);
+    assert_eq!(kept.expect("written").published, 1, "the checkpoint will count it");
     assert!(fixture.read_states().await.is_empty());
 }
 
@@ -414,7 +419,10 @@ pub async fn consumers_have_letters_of_their_own<H: StoreHarness>() {
         "the first consumer's letter did not change"
     );
     advance(&fixture.harness, &fixture.lease, &other, &fixture.records[0].position, 0).await;
-    assert_eq!(fixture.store.released(&other, &only, WHOLE).await.expect("readable").len(), 1);
+    assert_eq!(
+        fixture.store.released(&other, &only, None, WHOLE).await.expect("readable").len(),
+        1
+    );
 }
 
 /// A dead letter holds the whole event, so that it can be sent after the outbox was pruned.
@@ -450,6 +458,7 @@ fn malformed_letter(record: &Record, key: Option<postrider_core::Key>) -> NewDea
         state: Parked,
         reason: "unreadable".to_owned(),
         attempts: 0,
+        log: AttemptLog::default(),
     }
 }
 

@@ -10,7 +10,7 @@ use postrider_core::{
 };
 
 use super::dead_letters::{dead_letter, requeue_all};
-use super::{StoreHarness, TTL, acquire_lease, append, is_skipped, partition, read_all};
+use super::{StoreHarness, TTL, acquire_lease, append, partition, read_all};
 use crate::samples::{consumer, event, key};
 
 fn make_log(attempts: usize, answer: &str) -> AttemptLog {
@@ -34,31 +34,26 @@ async fn list_ids(store: &impl DeadLetters) -> Vec<DeadLetterId> {
     heads.iter().map(|head| head.id).collect()
 }
 
-/// Asks about a dead letter that was parked with a log.
-async fn lacks_logs<H: StoreHarness>(store: &H::Store, id: DeadLetterId) -> bool {
-    let log = store.attempt_log(id).await.expect("readable");
-    is_skipped::<H>("logs of attempts", log != AttemptLog::default())
-}
-
 /// Parking again, a requeue and a refusal without a log all keep the log.
 pub async fn a_log_is_kept_until_it_is_replaced_or_its_letter_leaves<H: StoreHarness>() {
     let harness = H::fresh(1).await;
     let store = harness.store();
-    let (lease, letters) = prepare(&harness, 2).await;
+    let (lease, mut letters) = prepare(&harness, 2).await;
     let logs = [make_log(1, "<b>'vat_id'\0\\ 東京 🐎\n"), make_log(2, "no")];
-    for log in logs.chunks(1) {
-        store.park_with_logs(&lease, &consumer("sink"), &letters, log).await.expect("parked");
+    for log in &logs {
+        letters[0].log = log.clone();
+        store.park(&lease, &consumer("sink"), &letters).await.expect("parked");
     }
     let ids = list_ids(&*store).await;
-    if lacks_logs::<H>(&store, ids[0]).await {
-        return;
-    }
     assert_eq!(store.attempt_log(ids[1]).await.expect("readable"), AttemptLog::default());
     requeue_all(&*store).await;
-    store.refuse(&lease, ids[0], Parked, "paused", 0).await.expect("refused");
+    store
+        .refuse(&lease, ids[0], Parked, "paused", 0, &AttemptLog::default())
+        .await
+        .expect("refused");
     assert_eq!(store.attempt_log(ids[0]).await.expect("readable"), logs[0]);
     requeue_all(&*store).await;
-    store.refuse_with_log(&lease, ids[0], Parked, "again", 1, &logs[1]).await.expect("refused");
+    store.refuse(&lease, ids[0], Parked, "again", 1, &logs[1]).await.expect("refused");
     assert_eq!(store.attempt_log(ids[0]).await.expect("readable"), logs[1]);
     store.discard(&DeadLetterFilter::default()).await.expect("dropped");
     assert_eq!(store.attempt_log(ids[0]).await.expect("readable"), AttemptLog::default());
@@ -68,15 +63,13 @@ pub async fn a_log_is_kept_until_it_is_replaced_or_its_letter_leaves<H: StoreHar
 pub async fn the_largest_logs_stay_with_their_letters<H: StoreHarness>() {
     let harness = H::fresh(1).await;
     let store = harness.store();
-    let (lease, letters) = prepare(&harness, 30).await;
+    let (lease, mut letters) = prepare(&harness, 30).await;
     let quotes = "\"".repeat(MAX_ANSWER_BYTES);
     let logs: Vec<_> =
         (0..30).map(|at| make_log(MAX_LOGGED_ATTEMPTS, &format!("{at}{quotes}"))).collect();
-    store.park_with_logs(&lease, &consumer("sink"), &letters, &logs).await.expect("parked");
+    letters.iter_mut().zip(&logs).for_each(|(letter, log)| letter.log = log.clone());
+    store.park(&lease, &consumer("sink"), &letters).await.expect("parked");
     let ids = list_ids(&*store).await;
-    if lacks_logs::<H>(&store, ids[0]).await {
-        return;
-    }
     for at in [0, 15, 29] {
         assert_eq!(store.attempt_log(ids[at]).await.expect("readable"), logs[at], "{at}");
     }

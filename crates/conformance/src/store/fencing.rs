@@ -3,9 +3,10 @@
 //!
 //! Invariant: after `Fenced`, the store is unchanged.
 
+use postrider_core::store::CountedBy;
 use postrider_core::{
-    BatchLimit, Checkpoints, DeadLetterFilter, DeadLetterState, DeadLetters, ErrorKind, Feed,
-    Position, Result, Retention, RetentionPolicy, Successor, Tally,
+    AttemptLog, BatchLimit, Checkpoints, DeadLetterFilter, DeadLetterState, DeadLetters, ErrorKind,
+    Feed, Position, Result, Retention, RetentionPolicy, Successor, Tally,
 };
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use super::{
 };
 use crate::samples::{WHOLE, consumer, event};
 
-const ONE: Tally = Tally { published: 1, parked: 0 };
+const ONE: Tally = Tally { published: 1, parked: 0, filtered: 0 };
 
 /// After a take-over the old holder's checkpoint is rejected and the new holder's is kept.
 pub async fn a_stale_lease_cannot_move_a_checkpoint<H: StoreHarness>() {
@@ -77,12 +78,16 @@ pub async fn a_stale_lease_cannot_resolve_or_refuse<H: StoreHarness>() {
     store.park(&old, &sink, &letters).await.expect("parked");
     advance(&harness, &old, &sink, &record.position, 0).await;
     requeue_all(&*store).await;
-    let before = store.released(&sink, &only, WHOLE).await.expect("readable");
+    let before = store.released(&sink, &only, None, WHOLE).await.expect("readable");
     harness.advance_time(PAST_SHORT_TTL).await;
     acquire_lease(&harness, &only, "new", TTL).await;
-    assert_fenced(store.resolve(&old, &sink, &[before[0].id]).await);
-    assert_fenced(store.refuse(&old, before[0].id, DeadLetterState::Parked, "no", 1).await);
-    assert_eq!(store.released(&sink, &only, WHOLE).await.expect("readable"), before);
+    assert_fenced(store.resolve(&old, &sink, &[before[0].id], CountedBy::Removal).await);
+    assert_fenced(
+        store
+            .refuse(&old, before[0].id, DeadLetterState::Parked, "no", 1, &AttemptLog::default())
+            .await,
+    );
+    assert_eq!(store.released(&sink, &only, None, WHOLE).await.expect("readable"), before);
 }
 
 /// After a take-over the old leader cannot prune.
@@ -116,7 +121,7 @@ pub async fn an_expired_lease_that_nobody_took_still_writes<H: StoreHarness>() {
     let held = acquire_lease(&harness, &only, "one", SHORT_TTL).await;
     harness.advance_time(PAST_SHORT_TTL).await;
     store.advance(&held, &sink, &record.position, ONE).await.expect("nobody outranks it");
-    let letters = store.released(&sink, &only, BatchLimit { records: 1, bytes: 1 }).await;
+    let letters = store.released(&sink, &only, None, BatchLimit { records: 1, bytes: 1 }).await;
     assert!(letters.expect("readable").is_empty());
 }
 

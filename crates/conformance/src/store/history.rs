@@ -74,7 +74,10 @@ pub async fn concurrent_records_lose_no_control<H: StoreHarness>() {
         let [actor, verb, detail, reason] = ["ada", "drain", "", ""].map(str::to_owned);
         let action = Action { actor, verb, detail, reason };
         writers.spawn(async move {
-            history.record(action, &|_| false, &[control]).await.expect("recorded")
+            history
+                .record(action, serde_json::Value::Null, &|_| false, &[control])
+                .await
+                .expect("recorded")
         });
     }
     let mut numbers = writers.join_all().await;

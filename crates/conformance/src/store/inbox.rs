@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use postrider_core::{
-    ConsumerName, ErrorKind, EventId, Handled, InboxOptions, NewEvent, Timestamp,
-};
+use postrider_core::{ConsumerName, EventId, Handled, InboxOptions, NewEvent, Timestamp};
 
 use super::documents::read_event_numbers;
-use super::{SHORT_TTL, StoreHarness, append, is_skipped, partition, read_all};
+use super::{SHORT_TTL, StoreHarness, append, partition, read_all};
 use crate::samples::{consumer, event, fresh_id};
 
 /// The error type of a handler, which is the application's own.
@@ -35,16 +33,9 @@ async fn deliver<H: StoreHarness>(harness: &H, name: &str, id: EventId) -> Handl
     harness.handle_delivery(build_delivery(name, id)).await.expect("handled")
 }
 
-async fn start<H: StoreHarness>() -> Option<H> {
-    let harness = H::fresh(1).await;
-    let probe = harness.prune_inbox(InboxOptions::default(), &consumer("probe"), None).await;
-    let is_missing = probe.is_err_and(|error| error.kind() == ErrorKind::Unsupported);
-    (!is_skipped::<H>("inbox", !is_missing)).then_some(harness)
-}
-
 /// A failed handler leaves nothing, and the caller gets its error. Each consumer has its own ids.
 pub async fn a_handler_runs_once_per_consumer_and_a_failed_one_may_run_again<H: StoreHarness>() {
-    let Some(harness) = start::<H>().await else { return };
+    let harness = H::fresh(1).await;
     let id = fresh_id();
     let failing = Delivery { outcome: Err("its own".into()), ..build_delivery("billing", id) };
     let error = harness.handle_delivery(failing).await.expect_err("the handler fails");
@@ -59,7 +50,7 @@ pub async fn a_handler_runs_once_per_consumer_and_a_failed_one_may_run_again<H: 
 
 /// Concurrent deliveries of one message have one effect.
 pub async fn of_several_deliveries_at_once_one_is_handled<H: StoreHarness>() {
-    let Some(harness) = start::<H>().await else { return };
+    let harness = H::fresh(1).await;
     for _ in 0..10 {
         let id = fresh_id();
         let again = || deliver(&harness, "billing", id);
@@ -71,7 +62,7 @@ pub async fn of_several_deliveries_at_once_one_is_handled<H: StoreHarness>() {
 
 /// An id that a transaction notes is remembered only if that transaction commits.
 pub async fn the_note_shares_the_fate_of_the_callers_transaction<H: StoreHarness>() {
-    let Some(harness) = start::<H>().await else { return };
+    let harness = H::fresh(1).await;
     let id = fresh_id();
     for (is_kept, is_first) in [(false, true), (true, true), (true, false)] {
         let mut transaction = harness.begin().await;
@@ -87,7 +78,7 @@ pub async fn the_note_shares_the_fate_of_the_callers_transaction<H: StoreHarness
 
 /// Ids expire by the broker's horizon, not by the clock alone.
 pub async fn an_id_outlives_every_redelivery<H: StoreHarness>() {
-    let Some(harness) = start::<H>().await else { return };
+    let harness = H::fresh(1).await;
     let me = consumer("billing");
     let hour = Duration::from_secs(3_600);
     let unsafe_options = InboxOptions { dedup_window: hour, broker_horizon: 2 * hour };

@@ -12,8 +12,7 @@ use postrider_core::{
 };
 
 use super::{
-    PAST_SHORT_TTL, SHORT_TTL, StoreHarness, WriterConcurrency, append, is_skipped, partition,
-    read_all,
+    PAST_SHORT_TTL, SHORT_TTL, StoreHarness, WriterConcurrency, append, partition, read_all,
 };
 use crate::samples::{
     event, event_with_id, foreign_event, fresh_id, key, later_event, number, rich_event,
@@ -21,12 +20,6 @@ use crate::samples::{
 
 const PAST: Timestamp = Timestamp::from_millis(1_001);
 const FUTURE: Timestamp = Timestamp::from_millis(MAX_NOT_BEFORE_MS);
-
-async fn start<H: StoreHarness>(partitions: u32) -> Option<H> {
-    let harness = H::fresh(partitions).await;
-    let is_present = harness.store().later_events().is_some();
-    (!is_skipped::<H>("events for later", is_present)).then_some(harness)
-}
 
 fn get_later<H: StoreHarness>(harness: &H) -> Arc<dyn LaterEvents> {
     harness.store().later_events().expect("the store has events for later")
@@ -55,7 +48,7 @@ async fn cancel<H: StoreHarness>(harness: &H, id: EventId) -> bool {
 
 /// A waiting event can be counted and found, and the other events of its key pass it.
 pub async fn an_event_waits_for_its_time_and_holds_no_other_back<H: StoreHarness>() {
-    let Some(harness) = start::<H>(1).await else { return };
+    let harness = H::fresh(1).await;
     let later = get_later(&harness);
     assert_eq!(move_due(&harness, 10).await, Moved::default());
     let id = fresh_id();
@@ -76,13 +69,9 @@ pub async fn an_event_waits_for_its_time_and_holds_no_other_back<H: StoreHarness
     check_search_by_key(&harness).await;
 }
 
-/// The search by key is not public API, so a store need not have it.
 async fn check_search_by_key<H: StoreHarness>(harness: &H) {
     let later = get_later(harness);
-    match later.list_later(&key("b")).await {
-        Err(error) if error.kind() == ErrorKind::Unsupported => return,
-        found => assert!(found.expect("readable").is_empty()),
-    }
+    assert!(later.list_later(&key("b")).await.expect("readable").is_empty());
     let events = [later_event(fresh_id(), "b", 1, FUTURE), due_event("b", 2), due_event("B", 3)];
     let ids = append(harness, &events).await;
     let found = later.list_later(&key("b")).await.expect("readable");
@@ -94,7 +83,7 @@ async fn check_search_by_key<H: StoreHarness>(harness: &H) {
 
 /// Due events follow what their key has already, by time and then by append, within the limit.
 pub async fn due_events_move_by_time_and_then_by_append<H: StoreHarness>() {
-    let Some(harness) = start::<H>(1).await else { return };
+    let harness = H::fresh(1).await;
     let last = later_event(fresh_id(), "a", 5, PAST.plus(Duration::from_millis(1)));
     append(&harness, &[last, due_event("a", 2), due_event("a", 3)]).await;
     append(&harness, &[due_event("a", 4), event("a", 1)]).await;
@@ -105,7 +94,7 @@ pub async fn due_events_move_by_time_and_then_by_append<H: StoreHarness>() {
 
 /// It has its id, texts, headers and payload, and lies in the partition of its key.
 pub async fn a_moved_event_is_unchanged_and_in_its_keys_partition<H: StoreHarness>() {
-    let Some(harness) = start::<H>(4).await else { return };
+    let harness = H::fresh(4).await;
     let events = [rich_event(fresh_id()), foreign_event(fresh_id())];
     append(&harness, &events.clone().map(|new| new.with_not_before(PAST).expect("valid"))).await;
     assert_eq!(move_due(&harness, 10).await.events, 2);
@@ -124,7 +113,7 @@ pub async fn a_moved_event_is_unchanged_and_in_its_keys_partition<H: StoreHarnes
 
 /// Only a waiting event is cancelled, once. A rollback undoes an append and a cancellation.
 pub async fn a_cancellation_shares_the_fate_of_its_transaction<H: StoreHarness>() {
-    let Some(harness) = start::<H>(1).await else { return };
+    let harness = H::fresh(1).await;
     let ids = append(&harness, &[event("a", 1), due_event("a", 2), due_event("a", 3)]).await;
     let mut transaction = harness.begin().await;
     harness.append(&mut transaction, &[due_event("a", 4)]).await.expect("accepted");
@@ -140,7 +129,7 @@ pub async fn a_cancellation_shares_the_fate_of_its_transaction<H: StoreHarness>(
 
 /// Cancelling frees the id, also of an event that the same transaction has appended.
 pub async fn a_cancelled_id_can_be_given_another_time<H: StoreHarness>() {
-    let Some(harness) = start::<H>(1).await else { return };
+    let harness = H::fresh(1).await;
     let id = fresh_id();
     append(&harness, &[later_event(id, "a", 1, FUTURE)]).await;
     let mut transaction = harness.begin().await;
@@ -156,7 +145,7 @@ pub async fn a_cancelled_id_can_be_given_another_time<H: StoreHarness>() {
 
 /// A repeated id is refused or ignored, whichever of the two events names a time.
 pub async fn an_id_is_unique_among_waiting_and_other_events<H: StoreHarness>() {
-    let Some(harness) = start::<H>(1).await else { return };
+    let harness = H::fresh(1).await;
     let ids = append(&harness, &[event_with_id(fresh_id(), "a", 1), due_event("a", 2)]).await;
     for repeated in [
         [later_event(ids[0], "a", 3, PAST)],
@@ -182,7 +171,7 @@ pub async fn an_id_is_unique_among_waiting_and_other_events<H: StoreHarness>() {
 
 /// While its outcome is open, a cancellation holds back the due events of its key, and no others.
 pub async fn an_open_cancellation_holds_back_only_its_key<H: StoreHarness>() {
-    let Some(harness) = start::<H>(1).await else { return };
+    let harness = H::fresh(1).await;
     let ids = append(&harness, &[due_event("b", 1), due_event("a", 2), due_event("a", 3)]).await;
     let mut transaction = harness.begin().await;
     assert!(harness.cancel(&mut transaction, ids[1]).await.expect("the store answers"));
@@ -196,7 +185,7 @@ pub async fn an_open_cancellation_holds_back_only_its_key<H: StoreHarness>() {
 
 /// Two movers race a canceller: each event is either cancelled or moved once, in order.
 pub async fn racing_moves_and_cancellations_agree<H: StoreHarness>() {
-    let Some(harness) = start::<H>(1).await else { return };
+    let harness = H::fresh(1).await;
     let ids = append(&harness, &(0..40).map(|n| due_event("a", n)).collect::<Vec<_>>()).await;
     let move_all = || async {
         while move_due(&harness, 1).await.next_due_in.is_some() {
@@ -220,11 +209,6 @@ pub async fn racing_moves_and_cancellations_agree<H: StoreHarness>() {
 pub async fn a_batch_of_documents_honours_a_time_or_is_refused<H: StoreHarness>() {
     let harness = H::fresh(1).await;
     let store = harness.store();
-    // A store that knows of times may refuse them, but an older one cannot.
-    if !H::REQUIRES_OPTIONAL && is_skipped::<H>("events for later", store.later_events().is_some())
-    {
-        return;
-    }
     let events = vec![later_event(fresh_id(), "p", 1, FUTURE)];
     let batch = DocumentBatch { partition_key: "p".to_owned(), operations: Vec::new(), events };
     let answer = store.commit(batch.clone()).await;

@@ -59,7 +59,7 @@ pub async fn a_holder_that_asks_again_gets_a_higher_epoch<H: StoreHarness>() {
     let first = acquire_lease(&harness, &partition(0, 1), "one", TTL).await;
     let second = acquire_lease(&harness, &partition(0, 1), "one", TTL).await;
     assert!(second.epoch() > first.epoch());
-    let answers = harness.store().renew(&[&first, &second], TTL).await.expect("answers");
+    let answers = renew(&*harness.store(), &[&first, &second]).await;
     assert_eq!(answers, [Renewal::Lost, Renewal::Renewed]);
 }
 
@@ -68,7 +68,7 @@ pub async fn a_renewed_lease_lives_on<H: StoreHarness>() {
     let harness = H::fresh(2).await;
     let store = harness.store();
     let held = acquire_lease(&harness, &partition(0, 2), "one", SHORT_TTL).await;
-    let answers = store.renew(&[&held], TTL).await.expect("answers");
+    let answers = renew(&*store, &[&held]).await;
     assert_eq!(answers, [Renewal::Renewed]);
     harness.advance_time(PAST_SHORT_TTL).await;
     assert!(find_holder(&*store, "two").await.is_some(), "the renewal counts");
@@ -80,7 +80,7 @@ pub async fn an_expired_lease_that_nobody_took_is_renewed<H: StoreHarness>() {
     let store = harness.store();
     let held = acquire_lease(&harness, &partition(0, 2), "one", SHORT_TTL).await;
     harness.advance_time(PAST_SHORT_TTL).await;
-    let answers = store.renew(&[&held], TTL).await.expect("answers");
+    let answers = renew(&*store, &[&held]).await;
     assert_eq!(answers, [Renewal::Renewed]);
     assert!(find_holder(&*store, "two").await.is_some(), "it is held again");
 }
@@ -91,10 +91,10 @@ pub async fn a_renewal_answers_for_each_lease<H: StoreHarness>() {
     let store = harness.store();
     let (old, new) = acquire_twice(&harness, &partition(0, 2)).await;
     let other = acquire_lease(&harness, &partition(1, 2), "old", TTL).await;
-    let answers = store.renew(&[&other, &old, &new], TTL).await.expect("answers");
+    let answers = renew(&*store, &[&other, &old, &new]).await;
     assert_eq!(answers, [Renewal::Renewed, Renewal::Lost, Renewal::Renewed]);
     let none: [&HeldLease; 0] = [];
-    assert_eq!(store.renew(&none, TTL).await.expect("answers"), []);
+    assert_eq!(renew(&*store, &none).await, []);
 }
 
 /// A released lease is free at once, for a higher epoch, and can't be renewed.
@@ -103,7 +103,7 @@ pub async fn a_released_lease_is_free_at_once<H: StoreHarness>() {
     let store = harness.store();
     let held = acquire_lease(&harness, &partition(0, 1), "one", TTL).await;
     store.release(&held).await.expect("the release succeeds");
-    assert_eq!(store.renew(&[&held], TTL).await.expect("answers"), [Renewal::Lost]);
+    assert_eq!(renew(&*store, &[&held]).await, [Renewal::Lost]);
     let next = acquire_lease(&harness, &partition(0, 1), "two", TTL).await;
     assert!(next.epoch() > held.epoch());
 }
@@ -192,4 +192,8 @@ async fn find_holder<L: Leases + ?Sized>(leases: &L, asker: &str) -> Option<(Str
         Acquired::Held(_) => None,
         Acquired::Busy { holder, remaining } => Some((holder.as_str().to_owned(), remaining)),
     }
+}
+
+async fn renew(store: &impl Leases, leases: &[&HeldLease]) -> Vec<Renewal> {
+    store.heartbeat(&group("relays"), leases, TTL).await.expect("answers").renewals
 }

@@ -88,6 +88,8 @@ pub enum Support {
 
 /// Sets up and writes to one kind of store for [`store_suite!`](crate::store_suite). Each harness
 /// has its own store, and leaves nothing behind when it is dropped.
+///
+/// The provided methods fail. A harness that keeps one declares its behaviours as skipped.
 #[async_trait]
 pub trait StoreHarness: Sized + Send + Sync + 'static {
     /// The store under test.
@@ -101,16 +103,6 @@ pub trait StoreHarness: Sized + Send + Sync + 'static {
         + 'static;
     /// An open transaction of the application. Dropping it rolls it back.
     type Transaction: Send;
-
-    /// Whether the store must have what the traits leave optional: events for later, shared rates,
-    /// logs of attempts, counts of filtered events, an inbox, and the rules in [`batches`]. If
-    /// false, those rules and the behaviours of a capability that the store lacks only print that
-    /// they are skipped.
-    const REQUIRES_OPTIONAL: bool = false;
-
-    /// Whether the store moves several checkpoints in one write. Not public API.
-    #[doc(hidden)]
-    const MOVES_CHECKPOINTS_TOGETHER: bool = false;
 
     /// Creates an empty store with this many partitions.
     async fn fresh(partitions: u32) -> Self;
@@ -141,7 +133,8 @@ pub trait StoreHarness: Sized + Send + Sync + 'static {
     /// Cancels an event for later within a transaction.
     async fn cancel(&self, transaction: &mut Self::Transaction, id: EventId) -> Result<bool> {
         let _ = (transaction, id);
-        Err(Error::unsupported("this harness cannot cancel; implement StoreHarness::cancel"))
+        Err(Error::unsupported("this harness cannot cancel")
+            .with_remedy("implement StoreHarness::cancel"))
     }
 
     /// Passes a delivery to the store's inbox, with the handler that the delivery describes.
@@ -197,15 +190,6 @@ pub(crate) const TTL: Duration = Duration::from_secs(60);
 pub(crate) const SHORT_TTL: Duration = Duration::from_millis(200);
 /// Longer than [`SHORT_TTL`].
 pub(crate) const PAST_SHORT_TTL: Duration = Duration::from_millis(250);
-
-/// Returns whether a behaviour is skipped, because the store lacks an optional capability.
-pub(crate) fn is_skipped<H: StoreHarness>(capability: &str, is_present: bool) -> bool {
-    assert!(is_present || !H::REQUIRES_OPTIONAL, "the store has no {capability}");
-    if !is_present {
-        eprintln!("skipped: the store has no {capability}");
-    }
-    !is_present
-}
 
 /// Appends in a transaction of its own.
 pub(crate) async fn append<H: StoreHarness>(harness: &H, events: &[NewEvent]) -> Vec<EventId> {
@@ -299,7 +283,7 @@ pub(crate) async fn advance<H: StoreHarness>(
     to: &Position,
     published: u64,
 ) {
-    let tally = Tally { published, parked: 0 };
+    let tally = Tally { published, ..Tally::default() };
     let done = harness.store().advance(lease, consumer, to, tally).await;
     done.expect("the checkpoint moves forward");
 }
@@ -465,8 +449,7 @@ macro_rules! store_suite {
     };
 }
 
-/// Checks a store whose heartbeat brings news, which the suite does not require. Not public API.
-#[doc(hidden)]
+/// Checks a store whose heartbeat brings news, which the suite does not require.
 pub async fn check_news<H: StoreHarness>() {
     dead_letters::check_news::<H>().await;
 }

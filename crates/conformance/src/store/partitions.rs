@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 
+use postrider_core::store::CountedBy;
 use postrider_core::{
     Checkpoints, DeadLetterState, DeadLetters, ErrorKind, Feed, PartitionId, Position, Record,
     Successor, key_hash,
@@ -158,11 +159,11 @@ pub async fn a_letter_follows_its_key<H: StoreHarness>() {
         let keys = [key("a"), key("b")];
         let blocked = store.blocked_keys(&sink, &new, &keys).await.expect("readable");
         assert_eq!(blocked, [key(text)], "in {new}");
-        let free = store.released(&sink, &new, WHOLE).await.expect("readable");
+        let free = store.released(&sink, &new, None, WHOLE).await.expect("readable");
         let postrider_core::Entry::Record(record) = &free[0].entry else { panic!("a record") };
         assert_eq!((free.len(), number(&record.event)), (1, number_of));
         let held = acquire_lease(&harness, &new, "one", TTL).await;
-        store.resolve(&held, &sink, &[free[0].id]).await.expect("resolved");
+        store.resolve(&held, &sink, &[free[0].id], CountedBy::Removal).await.expect("resolved");
         assert_eq!(store.count_blocking(&sink, &new).await.expect("readable"), 0);
     }
 }

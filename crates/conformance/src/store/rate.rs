@@ -7,19 +7,13 @@ use std::time::Duration;
 use postrider_core::{Checkpoints, Leases};
 
 use super::{
-    PAST_SHORT_TTL, SHORT_TTL, StoreHarness, TTL, acquire_lease, advance, append, is_skipped,
-    partition, read_all,
+    PAST_SHORT_TTL, SHORT_TTL, StoreHarness, TTL, acquire_lease, advance, append, partition,
+    read_all,
 };
 use crate::samples::{consumer, event};
 
 /// So long that the time which a test takes does not count.
 const HOUR: Duration = Duration::from_secs(3_600);
-
-async fn start<H: StoreHarness>() -> Option<H> {
-    let harness = H::fresh(1).await;
-    let probe = harness.store().reserve_rate(&consumer("probe"), SHORT_TTL, HOUR).await;
-    (!is_skipped::<H>("shared rates", probe.expect("reserved").is_some())).then_some(harness)
-}
 
 /// Reserves one hour, and returns how many are reserved.
 async fn reserve_hour(store: &impl Leases, name: &str, max_hours: u32) -> u64 {
@@ -29,7 +23,7 @@ async fn reserve_hour(store: &impl Leases, name: &str, max_hours: u32) -> u64 {
 
 /// Concurrent reservations follow each other, up to the bound. Each consumer has its own.
 pub async fn reservations_follow_each_other_up_to_their_bound<H: StoreHarness>() {
-    let Some(harness) = start::<H>().await else { return };
+    let harness = H::fresh(1).await;
     let store = harness.store();
     let reserve = || reserve_hour(&*store, "sink", 10);
     let mut hours: [u64; 3] = tokio::join!(reserve(), reserve(), reserve()).into();
@@ -41,7 +35,7 @@ pub async fn reservations_follow_each_other_up_to_their_bound<H: StoreHarness>()
 
 /// After a pause a reservation starts now, and so it does after the consumer was removed.
 pub async fn an_idle_or_removed_consumer_starts_afresh<H: StoreHarness>() {
-    let Some(harness) = start::<H>().await else { return };
+    let harness = H::fresh(1).await;
     let store = harness.store();
     let sink = consumer("sink");
     for cost in [SHORT_TTL, HOUR] {

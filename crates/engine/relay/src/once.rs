@@ -64,27 +64,18 @@ impl Relay {
     /// Delivers the events that are committed or due now, releases its leases, and does a steady
     /// relay's other duties, such as pruning. It ends early at `stop`, or when delivery has made no
     /// progress for `lease_ttl` plus the longest `publish_timeout`, which counts as at least 20 s.
+    /// With [`has_deadline`](crate::RelayOptions::has_deadline), only `stop` ends it early.
     ///
     /// A run may overlap with other runs, and with a relay that runs continuously.
     ///
     /// # Errors
-    /// Fails like [`run`](Self::run), and with `Unsupported` if the source has no [`Source::mark`].
+    /// Fails like [`run`](Self::run), and if the source cannot give its [`Source::mark`].
     ///
     /// # Cancellation
     /// Dropping the future is like a crash, as it is for [`run`](Self::run).
-    pub async fn run_once(self, stop: CancellationToken) -> Result<OnceReport> {
-        self.run_once_with(stop, false).await
-    }
-
-    /// As [`run_once`](Self::run_once). With `has_deadline`, a timer cancels `stop`, so a lack of
-    /// progress does not end the run.
-    pub async fn run_once_with(
-        mut self,
-        stop: CancellationToken,
-        has_deadline: bool,
-    ) -> Result<OnceReport> {
+    pub async fn run_once(mut self, stop: CancellationToken) -> Result<OnceReport> {
         let status = self.status();
-        let mut watcher = Watcher::new(&mut self, has_deadline);
+        let mut watcher = Watcher::new(&mut self);
         // The marks, the positions that this run must reach, are taken before the relay starts. The
         // relay's own first commits then move a write-ahead log past its mark, even if nobody else
         // writes.
@@ -160,7 +151,7 @@ struct Watcher {
 }
 
 impl Watcher {
-    fn new(relay: &mut Relay, has_deadline: bool) -> Self {
+    fn new(relay: &mut Relay) -> Self {
         let entries = relay.sinks().subscribe().borrow().entries.clone();
         let timeouts = entries.iter().map(|entry| entry.options.publish_timeout);
         Self {
@@ -173,7 +164,7 @@ impl Watcher {
                 .options
                 .lease_ttl
                 .saturating_add(timeouts.fold(STALL_AFTER, Ord::max)),
-            has_deadline,
+            has_deadline: relay.options.has_deadline,
             moved_at: relay.clock.elapsed(),
             agenda: Agenda::take_from(relay),
             is_prepared: false,
@@ -318,7 +309,7 @@ impl Watcher {
         // A dead letter is written before the checkpoint passes its event. The checkpoint was read
         // first, so this read misses no dead letter that the checkpoint covers.
         let letters = &self.store.dead_letters;
-        let released = letters.released(sink, partition, BatchLimit { records: 1, bytes: 1 });
+        let released = letters.released(sink, partition, None, BatchLimit { records: 1, bytes: 1 });
         if let Some(first) = released.await?.first() {
             return Ok(Some(Next::DeadLetter(first.id)));
         }

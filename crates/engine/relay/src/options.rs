@@ -7,9 +7,11 @@ use std::time::Duration;
 
 use postrider_core::limits::{BUDGET_BYTES, LEASE_TTL_MS};
 use postrider_core::{
-    ConsumerName, Error, GroupName, RelayId, Result, RetentionPolicy, RetryPolicy, StartFrom,
+    ConsumerName, Error, EventFilter, GroupName, RelayId, Result, RetentionPolicy, RetryPolicy,
+    StartFrom,
 };
 
+use crate::flow::rate::RateLimit;
 use crate::shared::Shared;
 
 /// The shortest lease that can be renewed in time over a network.
@@ -71,6 +73,9 @@ pub struct RelayOptions {
     /// Leaves out the log lines about leases being acquired and released, for a relay
     /// that starts and stops often (default: false).
     pub is_quiet: bool,
+    /// Whether a timer stops a [single run](crate::Relay::run_once), so that a lack of progress
+    /// does not end it (default: false).
+    pub has_deadline: bool,
 }
 
 impl RelayOptions {
@@ -89,6 +94,7 @@ impl RelayOptions {
             route: None,
             shared: None,
             is_quiet: false,
+            has_deadline: false,
         }
     }
 
@@ -134,6 +140,11 @@ pub struct SinkOptions {
     /// Events over 1 MiB get extra memory: half of the budget in total, and always enough for one
     /// such event.
     pub budget_bytes: usize,
+    /// Selects the events that the sink gets (default: all). The sink's checkpoint moves past the
+    /// other events, and counts them as filtered.
+    pub filter: EventFilter,
+    /// The rate limit for all relays together (default: none). Retries count towards the limit too.
+    pub rate: Option<RateLimit>,
 }
 
 impl SinkOptions {
@@ -145,7 +156,21 @@ impl SinkOptions {
             retry: RetryPolicy::default(),
             publish_timeout: Duration::from_secs(30),
             budget_bytes: BUDGET_BYTES,
+            filter: EventFilter::default(),
+            rate: None,
         }
+    }
+
+    /// Sets the filter.
+    #[must_use]
+    pub fn filter(self, filter: EventFilter) -> Self {
+        Self { filter, ..self }
+    }
+
+    /// Sets the rate limit.
+    #[must_use]
+    pub fn rate(self, rate: RateLimit) -> Self {
+        Self { rate: Some(rate), ..self }
     }
 
     pub(crate) fn check(&self) -> Result<()> {
@@ -162,7 +187,7 @@ impl SinkOptions {
             let problem = format!("max_attempts of sink {name} is zero");
             return refuse_too_small("max_attempts", problem, 1);
         }
-        Ok(())
+        self.rate.map_or(Ok(()), RateLimit::check)
     }
 }
 

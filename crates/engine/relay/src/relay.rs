@@ -19,7 +19,6 @@ use crate::leases::coordinator::{Coordinator, Work};
 use crate::leases::keeper::{self, LatestNews, RenewalContext};
 use crate::metrics::Labels;
 use crate::options::{RelayOptions, SinkOptions};
-use crate::rules::SinkRules;
 use crate::sinks::{NewSink, RelaySinks, check_sinks};
 use crate::status::RelayStatus;
 use crate::worker::RelayWork;
@@ -42,18 +41,8 @@ impl RelayBuilder {
     }
 
     /// Adds a sink. Each sink has its own checkpoints, stored under its name.
-    pub fn sink(self, options: SinkOptions, sink: Arc<dyn Sink>) -> Self {
-        self.sink_with_rules(options, SinkRules::default(), sink)
-    }
-
-    /// Adds a sink with a filter or a rate limit.
-    pub fn sink_with_rules(
-        mut self,
-        options: SinkOptions,
-        rules: SinkRules,
-        sink: Arc<dyn Sink>,
-    ) -> Self {
-        self.sinks.push((options, rules, sink));
+    pub fn sink(mut self, options: SinkOptions, sink: Arc<dyn Sink>) -> Self {
+        self.sinks.push((options, sink));
         self
     }
 
@@ -66,7 +55,7 @@ impl RelayBuilder {
         let Self { source, store, options, clock, sinks } = self;
         options.check()?;
         check_sinks(&sinks)?;
-        let names = sinks.iter().map(|(options, ..)| options.name.clone()).collect();
+        let names = sinks.iter().map(|(options, _)| options.name.clone()).collect();
         let status = RelayStatus::new(Arc::clone(&clock), names);
         let labels = Labels::new(&options);
         let sinks = RelaySinks::new(sinks, status.clone(), Arc::clone(&clock), labels);

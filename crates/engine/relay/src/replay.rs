@@ -18,9 +18,9 @@ use postrider_core::{
 
 use crate::call::{publish_within, settle_chain};
 use crate::flow::limiter::RateLimiter;
+use crate::flow::rate::RateLimit;
 use crate::lanes::{CallKind, Chains, Item, Lanes, Origin};
 use crate::reading::PAGE;
-use crate::rules::RateLimit;
 use crate::status::pause::describe_pause;
 
 /// In effect no limit. `Duration::MAX` would overflow where a sink computes its deadline.
@@ -103,25 +103,27 @@ pub struct ReplayProgress {
     pub at: Timestamp,
 }
 
-/// What a replay did.
+/// An event that a replay could not deliver.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReplayFailure {
+    /// The event's position.
+    pub position: Position,
+    /// The event's key.
+    pub key: Key,
+    /// Why the event was not confirmed.
+    pub reason: String,
+}
+
+/// What a replay did, or would do if it had a sink.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ReplayReport {
     /// The counts at the end of the replay.
     pub progress: ReplayProgress,
-    /// The position and the reason of each event that was not confirmed, for at most the first
-    /// 1,000.
-    pub failed: Vec<(Position, String)>,
-    /// The number of events that were not confirmed.
+    /// The first 1,000 events that were not confirmed.
+    pub failed: Vec<ReplayFailure>,
+    /// The number of events that were not confirmed. If the replay has a sink, it includes each
+    /// event of a blocked key.
     pub failures: u64,
-}
-
-/// What a replay did, or would do if it had a sink, including the keys that failed or are blocked.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-#[non_exhaustive]
-pub struct ReplayDetails {
-    /// The totals and the failures. If the replay has a sink, each event of a blocked key counts as
-    /// a failure.
-    pub report: ReplayReport,
     /// The number of events in the range that the filter left out.
     pub filtered: u64,
     /// The first 1,000 keys that a dead letter blocks, and how many of their events match.
@@ -130,16 +132,14 @@ pub struct ReplayDetails {
     pub blocked_keys: u64,
     /// How many matching events the blocked keys have.
     pub blocked_events: u64,
-    /// The key of each event in [`ReplayReport::failed`], in the same order.
-    pub failed_keys: Vec<Key>,
 }
 
-impl ReplayDetails {
+impl ReplayReport {
     fn record_failure(&mut self, position: &Position, key: &Key, reason: &str) {
-        self.report.failures += 1;
-        if self.failed_keys.len() < MAX_REPORTED {
-            self.report.failed.push((position.clone(), reason.to_owned()));
-            self.failed_keys.push(key.clone());
+        self.failures += 1;
+        if self.failed.len() < MAX_REPORTED {
+            let (position, key) = (position.clone(), key.clone());
+            self.failed.push(ReplayFailure { position, key, reason: reason.to_owned() });
         }
     }
 
@@ -213,21 +213,9 @@ impl Replay {
     pub async fn run(
         &self,
         consumer: &ConsumerName,
-        progress: impl FnMut(&ReplayProgress) + Send,
-    ) -> Result<ReplayReport> {
-        Ok(self.run_with_details(consumer, progress).await?.report)
-    }
-
-    /// Works like [`run`](Self::run), and also returns the keys that failed or are blocked.
-    ///
-    /// # Errors
-    /// Fails like [`run`](Self::run).
-    pub async fn run_with_details(
-        &self,
-        consumer: &ConsumerName,
         mut progress: impl FnMut(&ReplayProgress) + Send,
-    ) -> Result<ReplayDetails> {
-        let mut details = ReplayDetails::default();
+    ) -> Result<ReplayReport> {
+        let mut report = ReplayReport::default();
         let begun = self.feed.partitions(consumer).await?;
         let mut partitions: Vec<_> = begun.into_iter().map(|begun| (begun, None)).collect();
         // A key stays blocked even if its dead letters are delivered or skipped during the replay.
@@ -241,7 +229,7 @@ impl Replay {
                 None => self.from.locate(&*self.feed, &partition).await?,
             };
             let successors = self
-                .replay_partition(&partition, after, &mut blocked, &mut details, &mut progress)
+                .replay_partition(&partition, after, &mut blocked, &mut report, &mut progress)
                 .await?;
             for Successor { partition, from } in successors {
                 if partitions.iter().all(|(known, _)| *known != partition) {
@@ -249,8 +237,8 @@ impl Replay {
                 }
             }
         }
-        details.blocked_keys = blocked.len() as u64;
-        Ok(details)
+        report.blocked_keys = blocked.len() as u64;
+        Ok(report)
     }
 
     /// Sends one record that the caller has read from `partition`, whatever the range is. The
@@ -263,13 +251,13 @@ impl Replay {
         partition: &PartitionId,
         record: Record,
         mut progress: impl FnMut(&ReplayProgress) + Send,
-    ) -> Result<ReplayDetails> {
-        let mut details = ReplayDetails::default();
+    ) -> Result<ReplayReport> {
+        let mut report = ReplayReport::default();
         let mut blocked = HashSet::new();
-        self.replay_records(partition, vec![record], &mut blocked, &mut details, &mut progress)
+        self.replay_records(partition, vec![record], &mut blocked, &mut report, &mut progress)
             .await?;
-        details.blocked_keys = blocked.len() as u64;
-        Ok(details)
+        report.blocked_keys = blocked.len() as u64;
+        Ok(report)
     }
 
     /// Sends a partition's records after a position, and returns its successors.
@@ -279,7 +267,7 @@ impl Replay {
         partition: &'a PartitionId,
         mut after: Position,
         blocked: &'a mut HashSet<Key>,
-        details: &'a mut ReplayDetails,
+        report: &'a mut ReplayReport,
         progress: &'a mut (dyn FnMut(&ReplayProgress) + Send),
     ) -> BoxFuture<'a, Result<Vec<Successor>>> {
         Box::pin(async move {
@@ -304,7 +292,7 @@ impl Replay {
                     }
                     records.push(record);
                 }
-                self.replay_records(partition, records, blocked, details, progress).await?;
+                self.replay_records(partition, records, blocked, report, progress).await?;
                 if past_the_end {
                     return Ok(Vec::new());
                 }
@@ -318,36 +306,36 @@ impl Replay {
         partition: &PartitionId,
         read: Vec<Record>,
         blocked: &mut HashSet<Key>,
-        details: &mut ReplayDetails,
+        report: &mut ReplayReport,
         progress: &mut (dyn FnMut(&ReplayProgress) + Send),
     ) -> Result<()> {
         let mut records = Vec::new();
         for record in read {
-            details.report.progress.read += 1;
-            details.report.progress.at = record.appended_at;
+            report.progress.read += 1;
+            report.progress.at = record.appended_at;
             if self.key.as_ref().is_some_and(|key| key != record.event.key()) {
                 continue;
             }
             if self.filter.is_match(&record.event) {
-                details.report.progress.matched += 1;
+                report.progress.matched += 1;
                 records.push(self.prepare_record(record));
             } else {
-                details.filtered += 1;
+                report.filtered += 1;
             }
         }
         if let Some(letters) = &self.letters {
             blocked.extend(letters.find_blocked_keys(partition, &records).await?);
         }
         for held in records.extract_if(.., |record| blocked.contains(record.event.key())) {
-            details.record_blocked(held.event.key());
+            report.record_blocked(held.event.key());
             if self.sink.is_some() {
-                details.record_failure(&held.position, held.event.key(), KEY_IS_BLOCKED);
+                report.record_failure(&held.position, held.event.key(), KEY_IS_BLOCKED);
             }
         }
         if let Some(sink) = &self.sink {
-            self.send(&**sink, partition, records, details, progress).await?;
+            self.send(&**sink, partition, records, report, progress).await?;
         }
-        progress(&details.report.progress);
+        progress(&report.progress);
         Ok(())
     }
 
@@ -372,7 +360,7 @@ impl Replay {
         sink: &dyn Sink,
         partition: &PartitionId,
         records: Vec<Record>,
-        details: &mut ReplayDetails,
+        report: &mut ReplayReport,
         progress: &mut (dyn FnMut(&ReplayProgress) + Send),
     ) -> Result<()> {
         let mut lanes = Lanes::default();
@@ -385,11 +373,11 @@ impl Replay {
         while lanes.has_ready_where(|_| true) {
             let mut waits = Vec::new();
             for (chains, outcomes) in self.send_round(sink, partition, &state, &mut lanes).await? {
-                waits.extend(self.settle(&mut lanes, chains, outcomes, details));
+                waits.extend(self.settle(&mut lanes, chains, outcomes, report));
             }
             if self.limit.is_some() {
                 // Under a rate limit a page may take minutes, so report progress after each round.
-                progress(&details.report.progress);
+                progress(&report.progress);
             }
             let again = waits.into_iter().rev().max_by_key(|(wait, _)| *wait);
             failed_rounds = if again.is_some() { failed_rounds.saturating_add(1) } else { 0 };
@@ -462,13 +450,13 @@ impl Replay {
         lanes: &mut Lanes,
         chains: Chains,
         outcomes: Vec<Outcome>,
-        details: &mut ReplayDetails,
+        report: &mut ReplayReport,
     ) -> Vec<(Duration, Error)> {
         let mut outcomes = outcomes.into_iter();
         let mut again = Vec::new();
         for (lane, taken) in chains.taken {
             let mut left = true;
-            let progress = &mut details.report.progress;
+            let progress = &mut report.progress;
             let failure = settle_chain(&mut outcomes, taken, |is_duplicate| {
                 left = lanes.pop(lane).1;
                 progress.published += 1;
@@ -483,7 +471,7 @@ impl Replay {
                         let key = lanes.key(lane).clone();
                         let (item, more) = lanes.pop(lane);
                         left = more;
-                        details.record_failure(item.entry.position(), &key, &error.chain());
+                        report.record_failure(item.entry.position(), &key, &error.chain());
                     }
                 }
             }

@@ -15,7 +15,6 @@ use crate::flow::quota::Quota;
 use crate::flow::reserve::MemoryReserve;
 use crate::metrics::Labels;
 use crate::options::SinkOptions;
-use crate::rules::{RateLimit, SinkRules};
 use crate::status::RelayStatus;
 use crate::store::rounds::CheckpointRounds;
 
@@ -23,12 +22,11 @@ use crate::store::rounds::CheckpointRounds;
 /// new sink must start even if the close hangs.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) type NewSink = (SinkOptions, SinkRules, Arc<dyn Sink>);
+pub(crate) type NewSink = (SinkOptions, Arc<dyn Sink>);
 
 /// One sink, and the state that its pipelines share.
 pub(crate) struct SinkEntry {
     pub(crate) options: SinkOptions,
-    pub(crate) rules: SinkRules,
     pub(crate) limiter: Option<Arc<RateLimiter>>,
     pub(crate) sink: Arc<dyn Sink>,
     pub(crate) reserve: MemoryReserve,
@@ -41,14 +39,15 @@ pub(crate) struct SinkEntry {
 }
 
 impl SinkEntry {
-    fn new((options, rules, sink): NewSink) -> Arc<Self> {
+    fn new((options, sink): NewSink) -> Arc<Self> {
         let reserve = MemoryReserve::new(options.budget_bytes);
         let outage = SharedOutage::default();
         let users = watch::Sender::new(());
-        let limiter = rules.rate.map(|rate| Arc::new(RateLimiter::new(rate, options.name.clone())));
+        let limiter =
+            options.rate.map(|rate| Arc::new(RateLimiter::new(rate, options.name.clone())));
         let quota = Quota::default();
         let rounds = CheckpointRounds::default();
-        Arc::new(Self { options, rules, limiter, sink, reserve, outage, quota, rounds, users })
+        Arc::new(Self { options, limiter, sink, reserve, outage, quota, rounds, users })
     }
 
     async fn close(&self) {
@@ -119,9 +118,10 @@ impl RelaySinks {
 
     /// Makes `sinks` the relay's sinks. Returns when the removed sinks are drained and closed.
     ///
-    /// A sink with the same name and the same `Arc` keeps running with its old options. A new sink
-    /// continues at the checkpoint that is stored under its name, and keeps the [`SinkRules`] of
-    /// the old sink with that name. The relay keeps its leases throughout.
+    /// A sink with the same name and the same `Arc` keeps running with its old options, unless its
+    /// filter or its rate limit has changed. It is then drained, and continues with its new options
+    /// without being closed. A new sink continues at the checkpoint that is stored under its name.
+    /// The relay keeps its leases throughout.
     ///
     /// # Errors
     /// Fails like [`RelayBuilder::build`](crate::RelayBuilder::build), and then changes nothing.
@@ -129,39 +129,21 @@ impl RelaySinks {
     /// # Cancellation
     /// If the future is dropped, the new sinks get no events until a later replacement completes.
     pub async fn replace(&self, sinks: Vec<(SinkOptions, Arc<dyn Sink>)>) -> Result<()> {
-        let old = self.list.borrow().entries.clone();
-        let add_rules = |(options, sink): (SinkOptions, Arc<dyn Sink>)| {
-            let before = old.iter().find(|entry| entry.options.name == options.name);
-            (options, before.map(|entry| entry.rules.clone()).unwrap_or_default(), sink)
-        };
-        let sinks = sinks.into_iter().map(add_rules).collect();
-        drop(old);
-        self.replace_with_rules(sinks).await
-    }
-
-    /// Works like [`replace`](Self::replace), with a filter and a rate limit for each sink. A sink
-    /// with the same `Arc` and different rules is drained, and continues without being closed.
-    ///
-    /// # Errors
-    /// Fails like [`replace`](Self::replace).
-    pub async fn replace_with_rules(
-        &self,
-        sinks: Vec<(SinkOptions, SinkRules, Arc<dyn Sink>)>,
-    ) -> Result<()> {
         check_sinks(&sinks)?;
         let mut closing = self.closing.lock().await;
         let old = self.list.borrow().clone();
-        let keep_or_make = |(options, rules, sink): NewSink| {
+        let keep_or_make = |(options, sink): NewSink| {
             let is_same = |entry: &&Arc<SinkEntry>| {
                 entry.options.name == options.name
                     && Arc::ptr_eq(&entry.sink, &sink)
-                    && entry.rules == rules
+                    && entry.options.filter == options.filter
+                    && entry.options.rate == options.rate
             };
             old.entries
                 .iter()
                 .find(is_same)
                 .cloned()
-                .unwrap_or_else(|| SinkEntry::new((options, rules, sink)))
+                .unwrap_or_else(|| SinkEntry::new((options, sink)))
         };
         let entries: Vec<_> = sinks.into_iter().map(keep_or_make).collect();
         let names = entries.iter().map(|entry| entry.options.name.clone()).collect();
@@ -207,11 +189,10 @@ pub(crate) fn check_sinks(sinks: &[NewSink]) -> Result<()> {
     if sinks.is_empty() {
         return Err(Error::permanent("the relay has no sink").with_remedy("add at least one"));
     }
-    for (at, (options, rules, _)) in sinks.iter().enumerate() {
+    for (at, (options, _)) in sinks.iter().enumerate() {
         options.check()?;
-        rules.rate.map_or(Ok(()), RateLimit::check)?;
         let name = &options.name;
-        if sinks[..at].iter().any(|(other, ..)| other.name == *name) {
+        if sinks[..at].iter().any(|(other, _)| other.name == *name) {
             let problem = format!("two sinks are named {name}");
             return Err(Error::permanent(problem).with_remedy("rename one"));
         }

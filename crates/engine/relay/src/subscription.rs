@@ -11,9 +11,10 @@ use async_trait::async_trait;
 use futures_util::TryFutureExt;
 use futures_util::future::BoxFuture;
 use postrider_core::{
-    Attempt, Batch, Clock, ConsumerName, DeadLetterState, Entry, Error, ErrorKind, GroupName,
-    HeldLease, Jitter, LaterEvents, NewDeadLetter, PartitionId, Position, Reaction, ReadOutcome,
-    Record, RelayId, RelayStore, Result, Retry, RetryPolicy, Source, StartFrom, Tally, react,
+    Attempt, AttemptLog, Batch, Clock, ConsumerName, DeadLetterState, Entry, Error, ErrorKind,
+    GroupName, HeldLease, Jitter, LaterEvents, NewDeadLetter, PartitionId, Position, Reaction,
+    ReadOutcome, Record, RelayId, RelayStore, Result, Retry, RetryPolicy, Source, StartFrom, Tally,
+    react,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -290,7 +291,7 @@ impl SubscriptionWork {
         if !accepted {
             return Ok(());
         }
-        let tally = Tally { published, parked };
+        let tally = Tally { published, parked, filtered: 0 };
         let lease = &held.lease;
         let name = &self.options.name;
         self.retry_store_call(held, stop, || {
@@ -384,6 +385,7 @@ fn split_entries(entries: Vec<Entry>) -> (Vec<Record>, Vec<NewDeadLetter>) {
                 entry: Entry::Malformed(malformed),
                 state: DeadLetterState::Skipped,
                 attempts: 0,
+                log: AttemptLog::default(),
             }),
         }
     }

@@ -38,7 +38,6 @@ pub(crate) struct Window {
     /// it has moved since the last `take_prefix`.
     prefix: Option<Position>,
     tally: Tally,
-    filtered: u64,
     /// One above the highest sequence number that is `Published` or `Parked`.
     high: Seq,
     /// One above the highest sequence number that is `Published`.
@@ -110,7 +109,7 @@ impl Window {
                 RecordState::Published => self.tally.published += 1,
                 RecordState::Parked | RecordState::Waiting => self.tally.parked += 1,
                 RecordState::Passed => {}
-                RecordState::Filtered(count) => self.filtered += u64::from(count),
+                RecordState::Filtered(count) => self.tally.filtered += u64::from(count),
             }
             let front = self.slots.pop_front().expect("there is a front");
             self.prefix = Some(front.position);
@@ -123,11 +122,6 @@ impl Window {
     pub(crate) fn take_prefix(&mut self) -> Option<(Position, Tally)> {
         let position = self.prefix.take()?;
         Some((position, std::mem::take(&mut self.tally)))
-    }
-
-    /// Takes the number of filtered records that the next checkpoint covers.
-    pub(crate) fn take_filtered(&mut self) -> u64 {
-        std::mem::take(&mut self.filtered)
     }
 
     pub(crate) fn has_prefix(&self) -> bool {
@@ -172,7 +166,7 @@ impl Window {
     }
 }
 
-/// Counts the records in a tally.
+/// Counts the records in a tally, except the filtered ones, which take no room in a window.
 pub(crate) fn count_records(tally: &Tally) -> u64 {
     tally.published + tally.parked
 }
@@ -185,6 +179,10 @@ mod tests {
         Position::from_bytes(&[n]).expect("short")
     }
 
+    fn tally(published: u64, parked: u64) -> Tally {
+        Tally { published, parked, filtered: 0 }
+    }
+
     #[test]
     fn a_gap_ends_the_prefix() {
         let mut window = Window::default();
@@ -194,11 +192,11 @@ mod tests {
         assert_eq!(window.take_prefix(), None, "record 0 is open");
         window.finish(seqs[0], RecordState::Parked);
         assert_eq!((window.len(), window.finished()), (2, 2));
-        assert_eq!(window.take_prefix(), Some((position(1), Tally { published: 1, parked: 1 })));
+        assert_eq!(window.take_prefix(), Some((position(1), tally(1, 1))));
         assert_eq!(window.finished(), 0);
         assert_eq!(window.take_prefix(), None, "taken once");
         window.finish(seqs[2], RecordState::Published);
-        assert_eq!(window.take_prefix(), Some((position(3), Tally { published: 2, parked: 0 })));
+        assert_eq!(window.take_prefix(), Some((position(3), tally(2, 0))));
         assert_eq!(window.len(), 0);
     }
 
@@ -209,8 +207,8 @@ mod tests {
         (2..5).for_each(|n| window.push_filtered(position(n)));
         assert_eq!((window.len(), window.take_prefix()), (2, None));
         window.finish(seq, RecordState::Published);
-        assert_eq!(window.take_prefix(), Some((position(4), Tally { published: 1, parked: 0 })));
-        assert_eq!(window.take_filtered(), 3);
+        let tally = Tally { filtered: 3, ..tally(1, 0) };
+        assert_eq!(window.take_prefix(), Some((position(4), tally)));
     }
 
     /// A planned stop sends all records below these high-water marks. Otherwise the next relay
@@ -238,7 +236,7 @@ mod tests {
         window.push_position(position(9));
         assert_eq!(window.take_prefix(), None);
         window.finish(seq, RecordState::Published);
-        assert_eq!(window.take_prefix(), Some((position(9), Tally { published: 1, parked: 0 })));
+        assert_eq!(window.take_prefix(), Some((position(9), tally(1, 0))));
         window.push_position(position(10));
         assert_eq!(window.take_prefix(), Some((position(10), Tally::default())));
     }

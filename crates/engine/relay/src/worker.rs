@@ -87,7 +87,6 @@ impl RelayWork {
             news: Arc::clone(&held.news),
             controls: self.status.controls().subscribe(),
             options: options.clone(),
-            filter: entry.rules.filter.clone(),
             limiter: entry.limiter.clone(),
             partitions,
             failures: self.status.failures(&options.name),

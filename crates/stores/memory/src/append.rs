@@ -90,8 +90,9 @@ impl MemoryTransaction {
     ) -> Result<Vec<EventId>> {
         if self.events.len() + events.len() > MAX_APPEND_EVENTS {
             return Err(Error::permanent(format!(
-                "a transaction takes at most {MAX_APPEND_EVENTS} events; split it"
-            )));
+                "a transaction takes at most {MAX_APPEND_EVENTS} events"
+            ))
+            .with_remedy("split it"));
         }
         let inner = &self.store.inner;
         let given = || events.iter().filter_map(NewEvent::id);

@@ -33,17 +33,6 @@ impl Checkpoints for MemoryStore {
         to: &Position,
         tally: Tally,
     ) -> Result<()> {
-        self.advance_filtered(lease, consumer, to, tally, 0).await
-    }
-
-    async fn advance_filtered(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        to: &Position,
-        tally: Tally,
-        filtered: u64,
-    ) -> Result<()> {
         let to = to.to_ulid()?;
         let now = self.inner.clock.now();
         let mut tables = self.inner.tables();
@@ -56,7 +45,7 @@ impl Checkpoints for MemoryStore {
         let row = tables.consumer_row_mut(consumer, lease.partition());
         if row.position != Some(to) {
             row.published += tally.published;
-            row.filtered += filtered;
+            row.filtered += tally.filtered;
         }
         row.position = Some(to);
         row.updated_at = now;
@@ -70,8 +59,8 @@ impl Checkpoints for MemoryStore {
         advances: &[Advance],
     ) -> Result<Vec<PartitionId>> {
         let mut moved = Vec::new();
-        for Advance { lease, to, tally, filtered } in advances {
-            if self.advance_filtered(lease, consumer, to, *tally, *filtered).await.is_ok() {
+        for Advance { lease, to, tally } in advances {
+            if self.advance(lease, consumer, to, *tally).await.is_ok() {
                 moved.push(lease.partition().clone());
             }
         }

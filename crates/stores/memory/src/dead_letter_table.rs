@@ -148,11 +148,11 @@ impl DeadLetterTable {
         &self,
         consumer: &ConsumerName,
         partition: &PartitionId,
-        after: DeadLetterId,
+        after: Option<DeadLetterId>,
     ) -> Vec<&DeadLetter> {
         let queues =
             self.find_index(consumer, partition).into_iter().flat_map(|index| &index.queues);
-        let queues = queues.filter(|(_, queue)| queue.iter().all(|id| *id > after));
+        let queues = queues.filter(|(_, queue)| queue.iter().all(|id| Some(*id) > after));
         let free = queues.flat_map(|(_, queue)| {
             let letters = queue.iter().map(|id| &self.by_id[id]);
             letters.take_while(|letter| letter.state != DeadLetterState::Parked)

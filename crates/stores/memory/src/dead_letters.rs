@@ -6,37 +6,13 @@
 use async_trait::async_trait;
 use postrider_core::store::{CountedBy, StateChange, count_fitting};
 use postrider_core::{
-    AttemptLog, BatchLimit, Checkpoint, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterId,
-    DeadLetterState, DeadLetters, HeldLease, Key, NewDeadLetter, PartitionId, Position, Result,
+    AttemptLog, BatchLimit, Checkpoint, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterHead,
+    DeadLetterId, DeadLetterState, DeadLetters, HeldLease, Key, NewDeadLetter, PartitionId,
+    Position, Result,
 };
 
 use crate::MemoryStore;
 use crate::tables::ConsumerRow;
-
-impl MemoryStore {
-    fn remove_delivered(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        ids: &[DeadLetterId],
-        counted_by: CountedBy,
-    ) -> Result<()> {
-        let is_counted = counted_by == CountedBy::Removal;
-        let mut tables = self.inner.tables();
-        tables.fence(lease)?;
-        for id in ids {
-            let ours = tables.letters.by_id.get(id).is_some_and(|letter| {
-                letter.consumer == *consumer && letter.partition == *lease.partition()
-            });
-            if ours {
-                tables.letters.take(*id);
-                tables.consumer_row_mut(consumer, lease.partition()).published +=
-                    u64::from(is_counted);
-            }
-        }
-        Ok(())
-    }
-}
 
 #[async_trait]
 impl DeadLetters for MemoryStore {
@@ -46,25 +22,15 @@ impl DeadLetters for MemoryStore {
         consumer: &ConsumerName,
         letters: &[NewDeadLetter],
     ) -> Result<u64> {
-        self.park_with_logs(lease, consumer, letters, &[]).await
-    }
-
-    async fn park_with_logs(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        letters: &[NewDeadLetter],
-        logs: &[AttemptLog],
-    ) -> Result<u64> {
         let now = self.inner.clock.now();
         let mut tables = self.inner.tables();
         tables.fence(lease)?;
         // This creates the consumer's row, which holds back retention.
         tables.consumer_row_mut(consumer, lease.partition());
         let mut added = 0;
-        for (at, letter) in letters.iter().enumerate() {
+        for letter in letters {
             if let Some(id) = tables.letters.add(consumer, lease.partition(), letter, now) {
-                tables.letters.logs.extend(logs.get(at).map(|log| (id, log.clone())));
+                tables.letters.logs.insert(id, letter.log.clone());
                 added += 1;
             }
         }
@@ -93,11 +59,11 @@ impl DeadLetters for MemoryStore {
         Ok(tables.letters.find_index(consumer, partition).map_or(0, |index| index.blocking))
     }
 
-    async fn released_after(
+    async fn released(
         &self,
         consumer: &ConsumerName,
         partition: &PartitionId,
-        after: DeadLetterId,
+        after: Option<DeadLetterId>,
         limit: BatchLimit,
     ) -> Result<Vec<DeadLetter>> {
         let tables = self.inner.tables();
@@ -119,32 +85,25 @@ impl DeadLetters for MemoryStore {
         lease: &HeldLease,
         consumer: &ConsumerName,
         ids: &[DeadLetterId],
+        counted_by: CountedBy,
     ) -> Result<()> {
-        self.remove_delivered(lease, consumer, ids, CountedBy::Removal)
-    }
-
-    async fn resolve_uncounted(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        ids: &[DeadLetterId],
-    ) -> Result<u64> {
-        self.remove_delivered(lease, consumer, ids, CountedBy::Checkpoint)?;
-        Ok(ids.len() as u64)
+        let is_counted = counted_by == CountedBy::Removal;
+        let mut tables = self.inner.tables();
+        tables.fence(lease)?;
+        for id in ids {
+            let ours = tables.letters.by_id.get(id).is_some_and(|letter| {
+                letter.consumer == *consumer && letter.partition == *lease.partition()
+            });
+            if ours {
+                tables.letters.take(*id);
+                tables.consumer_row_mut(consumer, lease.partition()).published +=
+                    u64::from(is_counted);
+            }
+        }
+        Ok(())
     }
 
     async fn refuse(
-        &self,
-        lease: &HeldLease,
-        id: DeadLetterId,
-        state: DeadLetterState,
-        reason: &str,
-        attempts: u32,
-    ) -> Result<()> {
-        self.refuse_with_log(lease, id, state, reason, attempts, &AttemptLog::default()).await
-    }
-
-    async fn refuse_with_log(
         &self,
         lease: &HeldLease,
         id: DeadLetterId,
@@ -185,6 +144,21 @@ impl DeadLetters for MemoryStore {
         let tables = self.inner.tables();
         let later = |letter: &&DeadLetter| after.is_none_or(|after| letter.id > after);
         Ok(tables.letters.select(filter).filter(later).take(limit).cloned().collect())
+    }
+
+    async fn list_heads(
+        &self,
+        filter: &DeadLetterFilter,
+        after: Option<DeadLetterId>,
+        limit: usize,
+    ) -> Result<Vec<DeadLetterHead>> {
+        let tables = self.inner.tables();
+        let later = |letter: &&DeadLetter| after.is_none_or(|after| letter.id > after);
+        Ok(tables.letters.select(filter).filter(later).take(limit).map(Into::into).collect())
+    }
+
+    async fn count(&self, filter: &DeadLetterFilter) -> Result<u64> {
+        Ok(self.inner.tables().letters.select(filter).count() as u64)
     }
 
     async fn attempt_log(&self, id: DeadLetterId) -> Result<AttemptLog> {

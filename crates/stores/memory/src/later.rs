@@ -3,9 +3,14 @@
 //! Invariant: an event leaves that table and enters its partition under one outbox lock.
 
 use async_trait::async_trait;
-use postrider_core::{EventId, LaterCounts, LaterEvent, LaterEvents, Moved, Result, key_hash};
+use postrider_core::{
+    EventId, Key, LaterCounts, LaterEvent, LaterEvents, Moved, Result, Timestamp, key_hash,
+};
 
 use crate::MemoryStore;
+
+/// How many events [`LaterEvents::list_later`] promises.
+const MAX_LISTED: usize = 50;
 
 #[async_trait]
 impl LaterEvents for MemoryStore {
@@ -39,5 +44,9 @@ impl LaterEvents for MemoryStore {
             topic: event.topic().clone(),
             event_type: event.event_type().clone(),
         }))
+    }
+
+    async fn list_later(&self, key: &Key) -> Result<Vec<(EventId, Timestamp)>> {
+        Ok(self.inner.outbox().later.list_by_key(key).take(MAX_LISTED).collect())
     }
 }

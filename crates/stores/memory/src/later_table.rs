@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use postrider_core::{Event, EventId, Timestamp};
+use postrider_core::{Event, EventId, Key, Timestamp};
 
 /// Orders the waiting events: by due time, and then in the order of their appends.
 type DueOrder = (Timestamp, u64);
@@ -28,6 +28,11 @@ impl LaterTable {
 
     pub(crate) fn find(&self, id: EventId) -> Option<(Timestamp, &Event)> {
         self.by_id.get(&id).map(|order| (order.0, &self.events[order]))
+    }
+
+    pub(crate) fn list_by_key(&self, key: &Key) -> impl Iterator<Item = (EventId, Timestamp)> {
+        let own = self.events.iter().filter(move |(_, event)| event.key() == key);
+        own.map(|((due, _), event)| (event.id(), *due))
     }
 
     pub(crate) fn remove(&mut self, id: EventId) -> Option<Event> {

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_core::{
-    Acquired, ConsumerName, Epoch, GroupName, HeldLease, LeaseInfo, Leases, PartitionId, RelayId,
-    Renewal, Result,
+    Acquired, ConsumerName, Epoch, GroupName, Heartbeat, HeldLease, LeaseInfo, Leases, PartitionId,
+    RelayId, Renewal, Result,
 };
 
 use crate::MemoryStore;
@@ -68,7 +68,12 @@ impl Leases for MemoryStore {
         Ok(Acquired::Held(lease))
     }
 
-    async fn renew(&self, leases: &[&HeldLease], ttl: Duration) -> Result<Vec<Renewal>> {
+    async fn heartbeat(
+        &self,
+        _: &GroupName,
+        leases: &[&HeldLease],
+        ttl: Duration,
+    ) -> Result<Heartbeat> {
         let now = self.inner.clock.elapsed();
         let mut tables = self.inner.tables();
         let renewed = leases.iter().map(|lease| match tables.find_lease_mut(lease) {
@@ -78,7 +83,7 @@ impl Leases for MemoryStore {
             }
             None => Renewal::Lost,
         });
-        Ok(renewed.collect())
+        Ok(Heartbeat { renewals: renewed.collect(), news: None })
     }
 
     async fn release(&self, lease: &HeldLease) -> Result<()> {

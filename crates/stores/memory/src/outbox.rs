@@ -91,10 +91,10 @@ impl Partition {
         }
         if let Some(horizon) = self.horizon.filter(|horizon| after < *horizon) {
             return Err(Error::permanent(format!(
-                "position {after} of partition {} lies below the retention horizon {horizon}; \
-                 read from there or from the start",
+                "position {after} of partition {} lies below the retention horizon {horizon}",
                 self.id
-            )));
+            ))
+            .with_remedy("read from there or from the start"));
         }
         let head = self.head(now);
         if after > head {

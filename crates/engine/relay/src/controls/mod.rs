@@ -97,9 +97,9 @@ impl ControlReader {
             (Err(error), Some((_, asked_at))) => {
                 *asked_at = now;
                 self.retry.record_failure(&error, now);
-                let cause = error.code().unwrap_or(CONTROLS_READ);
-                self.problem =
-                    Some(cause.notice(error.chain()).prefixed("the controls can't be read: "));
+                let mut problem = error.to_notice().prefixed("the controls can't be read: ");
+                problem.code.get_or_insert(CONTROLS_READ);
+                self.problem = Some(problem);
                 return Ok(false);
             }
         };

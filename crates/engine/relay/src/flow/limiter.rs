@@ -13,7 +13,7 @@ use std::time::Duration;
 use postrider_core::{Clock, ConsumerName, Error, Leases, Result, Retry};
 use tokio::sync::Mutex;
 
-use crate::rules::RateLimit;
+use crate::flow::rate::RateLimit;
 use crate::store::ops::STORE_BACKOFF;
 
 /// A permit to send expires after this long, so that unused permits cannot add up to a burst.

@@ -4,4 +4,5 @@ pub(crate) mod circuit;
 pub(crate) mod limiter;
 pub(crate) mod outage;
 pub(crate) mod quota;
+pub(crate) mod rate;
 pub(crate) mod reserve;

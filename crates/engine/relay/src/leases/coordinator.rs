@@ -181,12 +181,11 @@ impl Coordinator {
         let relay = &self.options.relay;
         let drain = find_drain(&controls, relay).map(|drain| {
             let origin = drain.describe_origin();
-            format!(
-                "the relay was drained {origin}; stop it, or run postrider resume --relay {relay}"
-            )
+            Notice::from(format!("the relay was drained {origin}"))
+                .with_remedy(format!("stop it, or run postrider resume --relay {relay}"))
         });
-        let problem = drain.map(Notice::from).or_else(|| self.controls.problem.clone());
-        problem.or_else(|| self.free_monitor.reason.clone().map(Notice::from))
+        let problem = drain.or_else(|| self.controls.problem.clone());
+        problem.or_else(|| self.free_monitor.reason.clone())
     }
 
     /// Returns the wait before the next attempt. A permanent error during startup ends the relay.

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use postrider_core::PartitionId;
+use postrider_core::{Notice, PartitionId};
 
 use crate::options::RelayOptions;
 use crate::status::STALL_AFTER;
@@ -15,7 +15,7 @@ use crate::status::STALL_AFTER;
 pub(crate) struct FreePartitionMonitor {
     watched: Option<(PartitionId, Duration)>,
     /// Why the relay is not ready, once the partition has been free for too long.
-    pub(crate) reason: Option<String>,
+    pub(crate) reason: Option<Notice>,
 }
 
 impl FreePartitionMonitor {
@@ -28,10 +28,11 @@ impl FreePartitionMonitor {
             return;
         };
         if self.reason.is_none() && now >= *since + options.lease_ttl + STALL_AFTER {
-            let reason = format!(
-                "no relay of group {} has acquired partition {partition}; give all relays of the \
-                 group the same kind of source and the same sinks, or use separate groups",
-                options.group
+            let group = &options.group;
+            let problem = format!("no relay of group {group} has acquired partition {partition}");
+            let reason = Notice::from(problem).with_remedy(
+                "give all relays of the group the same kind of source and the same sinks, or use \
+                 separate groups",
             );
             tracing::warn!(event = "partition_unassigned", "{reason}");
             self.reason = Some(reason);

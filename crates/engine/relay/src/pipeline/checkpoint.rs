@@ -66,9 +66,8 @@ impl CheckpointTimer {
         if (is_due || is_urgent)
             && let Some((to, tally)) = window.take_prefix()
         {
-            let filtered = window.take_filtered();
             let is_in_round = self.has_other_partitions && !is_urgent;
-            ops.push(StoreOp::Advance { to, end: window.oldest(), tally, filtered, is_in_round });
+            ops.push(StoreOp::Advance { to, end: window.oldest(), tally, is_in_round });
             self.due_at = None;
         }
     }

@@ -16,7 +16,7 @@ use crate::lanes::{Item, Origin};
 impl Pipeline {
     /// Accepts a batch, at once or after looking up its keys among the dead letters.
     pub(super) fn receive(&mut self, batch: Batch) {
-        let filter = &self.context.filter;
+        let filter = &self.context.options.filter;
         let mut wanted = batch.entries.iter().filter(|one| filter.is_entry_match(one)).peekable();
         if (!filter.is_empty() && wanted.peek().is_none()) || !self.letters.begin_lookup() {
             self.enqueue(batch, &HashSet::new());
@@ -37,12 +37,12 @@ impl Pipeline {
     }
 
     fn enqueue(&mut self, batch: Batch, blocked: &HashSet<Key>) {
-        let has_filter = !self.context.filter.is_empty();
+        let has_filter = !self.context.options.filter.is_empty();
         let mut filtered = 0;
         for entry in batch.entries {
             // The filter comes first, so that an unwanted event never becomes a dead letter behind
             // a parked event of its key.
-            if has_filter && !self.context.filter.is_entry_match(&entry) {
+            if has_filter && !self.context.options.filter.is_entry_match(&entry) {
                 self.window.push_filtered(entry.position().clone());
                 filtered += 1;
                 continue;
@@ -60,8 +60,9 @@ impl Pipeline {
                 let key = key.clone();
                 let reason = "waits behind an earlier event of its key".to_owned();
                 let state = DeadLetterState::Waiting;
-                let letter = NewDeadLetter { entry, state, reason, attempts: 0 };
-                self.park(vec![letter], vec![seq], Some(key), AttemptLog::default());
+                let letter =
+                    NewDeadLetter { entry, state, reason, attempts: 0, log: AttemptLog::default() };
+                self.park(vec![letter], vec![seq], Some(key));
                 continue;
             }
             let mut item = Item::new(entry, Origin::Feed(seq));
@@ -88,8 +89,9 @@ impl Pipeline {
         );
         let reason = reason.to_reason();
         let state = DeadLetterState::Parked;
-        let letter = NewDeadLetter { entry, state, reason, attempts: 0 };
-        self.park(vec![letter], vec![seq], None, AttemptLog::default());
+        let letter =
+            NewDeadLetter { entry, state, reason, attempts: 0, log: AttemptLog::default() };
+        self.park(vec![letter], vec![seq], None);
     }
 
     /// Returns when to ask the store next for dead letters that may be sent again. Returns `None`

@@ -90,11 +90,12 @@ impl FailureLog {
             );
         }
         let is_pause = pause.is_some();
-        let text = pause.unwrap_or_else(|| error.chain());
+        let notice =
+            pause.map_or_else(|| error.to_notice(), |text| Notice::new(error.code(), text));
         if is_outage {
-            context.status.set_state(SinkState::Outage { reason: text.clone() });
+            context.status.set_state(SinkState::Outage { reason: notice.to_string() });
         }
-        context.status.record_failure(now, Notice { code: error.code(), text }, is_pause);
+        context.status.record_failure(now, notice, is_pause);
     }
 
     /// Logs that a lane's first event keeps failing, at growing intervals.

@@ -27,9 +27,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use postrider_core::limits::WINDOW_RECORDS;
-use postrider_core::{
-    Error, ErrorKind, EventFilter, PartitionId, ReadOutcome, Result, Sink, Source, StartFrom,
-};
+use postrider_core::{Error, ErrorKind, PartitionId, ReadOutcome, Result, Sink, Source, StartFrom};
 use tokio_util::sync::CancellationToken;
 
 use crate::controls::ControlWatch;
@@ -77,7 +75,6 @@ pub(crate) struct PipelineContext {
     pub(crate) news: Arc<LatestNews>,
     pub(crate) controls: ControlWatch,
     pub(crate) options: SinkOptions,
-    pub(crate) filter: EventFilter,
     pub(crate) limiter: Option<Arc<RateLimiter>>,
     /// How many partitions the source has.
     pub(crate) partitions: usize,
@@ -243,7 +240,7 @@ impl Pipeline {
                 Ok(call) => self.settle(call),
                 Err(_) => {
                     self.context.status.blame_sink();
-                    let error = Error::corrupt("the sink panicked; see the relay's log");
+                    let error = Error::corrupt("the sink panicked").with_remedy("see the relay's log");
                     self.phase.end(Exit::Halted(error));
                 }
             },
@@ -257,8 +254,8 @@ impl Pipeline {
 
     /// Handles the result of a read. `None` means that the reading task is gone.
     fn handle_page(&mut self, page: Option<Result<Page>>) {
-        let gone = "the task that reads the source ended unexpectedly; see the relay's log";
-        match page.unwrap_or_else(|| Err(Error::corrupt(gone))) {
+        let gone = "the task that reads the source ended unexpectedly";
+        match page.unwrap_or_else(|| Err(Error::corrupt(gone).with_remedy("see the relay's log"))) {
             Ok(Page { outcome: ReadOutcome::Batch(batch), large, is_at_barrier }) => {
                 self.intake.large = large;
                 self.checkpoints.is_at_barrier = is_at_barrier;

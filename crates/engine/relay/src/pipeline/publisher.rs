@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use fail::fail_point;
-use postrider_core::{CallState, Capabilities, Entry, Error, Outcome, Publish, Record, Sink};
+use postrider_core::{
+    CallState, Capabilities, Entry, Error, ErrorKind, Outcome, Publish, Record, Sink,
+};
 use tokio::task::JoinSet;
 use tracing::Instrument;
 
@@ -93,10 +95,7 @@ impl Publisher {
     /// Returns the error for an entry that is malformed or too large for the sink.
     pub(super) fn unsendable_error(&self, entry: &Entry, sink: &dyn Sink) -> Error {
         match entry {
-            Entry::Malformed(malformed) => {
-                let reason = malformed.to_notice();
-                Error::permanent(reason.text).with_code(reason.code)
-            }
+            Entry::Malformed(malformed) => malformed.to_notice().to_error(ErrorKind::Permanent),
             Entry::Record(record) => Error::permanent(format!(
                 "the payload has {} bytes; the sink takes {} at most",
                 record.event.payload().len(),

@@ -46,9 +46,9 @@ impl ReleaseReader {
             let store = &writer.store.dead_letters;
             let consumer = &writer.consumer;
             let letters = if let ReleasePage::After(after, limit) = page {
-                store.released_after(consumer, partition, after, limit).await?
+                store.released(consumer, partition, Some(after), limit).await?
             } else {
-                let mut letters = store.released(consumer, partition, limit).await?;
+                let mut letters = store.released(consumer, partition, None, limit).await?;
                 letters.retain(|letter| !in_memory.contains(&letter.id));
                 letters
             };

@@ -170,7 +170,7 @@ impl Pipeline {
         } else {
             format!("waiting for an automatic retry; the last error was: {reason}")
         };
-        let reason = Notice { code: tries.code, text }.to_reason();
+        let reason = Notice::new(tries.code, text).to_reason();
         self.park_lane(lane, DeadLetterState::Requeued, reason, attempts);
     }
 }

@@ -345,8 +345,8 @@ impl Pipeline {
         let state = DeadLetterState::Skipped;
         match item.origin {
             Origin::Feed(seq) => {
-                let letter = NewDeadLetter { entry: item.entry, state, reason, attempts };
-                self.park(vec![letter], vec![seq], None, log);
+                let letter = NewDeadLetter { entry: item.entry, state, reason, attempts, log };
+                self.park(vec![letter], vec![seq], None);
             }
             Origin::DeadLetter(id) => {
                 self.letters.schedule.record_removed();
@@ -368,19 +368,18 @@ impl Pipeline {
         attempts: u32,
     ) {
         let key = self.lanes.key(lane).clone();
-        let mut log = self.lanes.take_log(lane);
+        let log = self.lanes.take_log(lane);
         let mut items = self.lanes.pop_all(lane).into_iter();
         let head = items.next().expect("a lane has a head");
         let mut letters = Vec::new();
         let mut seqs = Vec::new();
         match head.origin {
             Origin::Feed(seq) => {
-                letters.push(NewDeadLetter { entry: head.entry, state, reason, attempts });
+                letters.push(NewDeadLetter { entry: head.entry, state, reason, attempts, log });
                 seqs.push(seq);
             }
             Origin::DeadLetter(id) => {
                 self.letters.schedule.record_removed();
-                let log = std::mem::take(&mut log);
                 self.ops.push(StoreOp::Refuse { id, state, reason, attempts, log });
             }
         }
@@ -392,11 +391,17 @@ impl Pipeline {
             };
             let reason = "waits behind an earlier event of its key".to_owned();
             let state = DeadLetterState::Waiting;
-            letters.push(NewDeadLetter { entry, state, reason, attempts: 0 });
+            letters.push(NewDeadLetter {
+                entry,
+                state,
+                reason,
+                attempts: 0,
+                log: AttemptLog::default(),
+            });
             seqs.push(seq);
         }
         if !letters.is_empty() {
-            self.park(letters, seqs, Some(key), log);
+            self.park(letters, seqs, Some(key));
         }
     }
 
@@ -440,21 +445,18 @@ impl Pipeline {
     }
 
     /// Queues a write of dead letters. The checkpoint may pass their records once the write
-    /// completes. `log` holds the attempts of the first dead letter.
+    /// completes.
     pub(super) fn park(
         &mut self,
         mut letters: Vec<NewDeadLetter>,
         seqs: Vec<u64>,
         key: Option<Key>,
-        log: AttemptLog,
     ) {
         let on_failure = self.context.options.retry.on_failure;
         letters.iter_mut().for_each(|letter| refuse_if_malformed(letter, on_failure));
-        let mut logs = vec![log];
-        logs.resize(letters.len(), AttemptLog::default());
         let blocks = |letter: &&NewDeadLetter| letter.state != DeadLetterState::Skipped;
         self.letters.begin_park(key.as_ref(), letters.iter().filter(blocks).count() as u64);
-        self.ops.push(StoreOp::Park { letters, logs, seqs, keys: key.into_iter().collect() });
+        self.ops.push(StoreOp::Park { letters, seqs, keys: key.into_iter().collect() });
     }
 
     /// Handles a write that has succeeded or finally failed.

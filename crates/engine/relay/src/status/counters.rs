@@ -185,7 +185,7 @@ impl PipelineStatus {
     pub(super) fn write_failure(&self, now: Duration) -> Option<(Duration, Notice)> {
         let (since, reason, ended_at) = self.find_write(now)?;
         let lasted = ended_at.unwrap_or(now).saturating_sub(since);
-        (!reason.text.is_empty() || lasted >= STALL_AFTER).then_some((lasted, reason))
+        (!reason.is_empty() || lasted >= STALL_AFTER).then_some((lasted, reason))
     }
 
     /// An unfinished write outlives its pipeline for a while. The lock that blocks it may also

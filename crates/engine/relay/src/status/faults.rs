@@ -47,7 +47,8 @@ pub struct Fault {
 }
 
 impl Fault {
-    pub(super) fn new(lasted: Duration, Notice { code: cause, text }: Notice) -> Self {
+    pub(super) fn new(lasted: Duration, why: Notice) -> Self {
+        let (cause, text) = (why.code, why.into());
         let (code, stuck) = (RELAY_READY, Vec::new());
         Self { code, cause, sink: None, lasted, is_of_sink: false, is_unready: true, text, stuck }
     }
@@ -113,7 +114,7 @@ fn find_fault(status: &PipelineStatus, now: Duration) -> Option<(Symptom, Fault)
         SinkState::Halted { reason: text } => {
             let (since, code) = *lock(&status.halt);
             let is_of_sink = status.is_halted_by_sink.load(Ordering::Relaxed);
-            let fault = Fault::new(now.saturating_sub(since), Notice { code, text });
+            let fault = Fault::new(now.saturating_sub(since), Notice::new(code, text));
             let symptom = Symptom::Halted(code.map(|code| code.id));
             return Some((symptom, Fault { code: RELAY_HALTED, is_of_sink, ..fault }));
         }

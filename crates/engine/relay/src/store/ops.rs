@@ -10,6 +10,7 @@ use std::time::Duration;
 use fail::fail_point;
 use futures_util::future::{BoxFuture, Fuse, FusedFuture};
 use futures_util::{FutureExt, TryFutureExt};
+use postrider_core::store::CountedBy;
 use postrider_core::{
     Advance, AttemptLog, Backoff, Clock, ConsumerName, Control, DeadLetterFilter, DeadLetterId,
     DeadLetterState, Error, ErrorKind, Evidence, FailedAttempt, HeldLease, Key, NewDeadLetter,
@@ -49,13 +50,7 @@ pub(crate) fn allow_retry(error: Error) -> Error {
 pub(crate) enum StoreOp {
     /// Writes new dead letters. `seqs` are their records' numbers in the window, and `keys` are the
     /// keys that they block.
-    Park {
-        letters: Vec<NewDeadLetter>,
-        /// The failed attempts of each dead letter, in the order of `letters`.
-        logs: Vec<AttemptLog>,
-        seqs: Vec<Seq>,
-        keys: Vec<Key>,
-    },
+    Park { letters: Vec<NewDeadLetter>, seqs: Vec<Seq>, keys: Vec<Key> },
     /// Removes dead letters that were sent again and that the sink has confirmed.
     Resolve { ids: Vec<DeadLetterId> },
     /// Parks or skips a dead letter that was loaded to be sent again, but was not delivered.
@@ -78,7 +73,6 @@ pub(crate) enum StoreOp {
         /// The sequence number of the first record that the new checkpoint does not cover.
         end: Seq,
         tally: Tally,
-        filtered: u64,
         /// Whether other partitions of the sink may write their checkpoints at the same time.
         is_in_round: bool,
     },
@@ -109,23 +103,22 @@ impl StoreWriter {
         let WriteMemory { watch, repeats } = &mut *memory.lock().await;
         let Self { store, lease, consumer, .. } = self;
         match op {
-            StoreOp::Park { letters, logs, seqs, .. } => {
+            StoreOp::Park { letters, seqs, .. } => {
                 fail_point!("relay::before_park");
-                let added =
-                    store.dead_letters.park_with_logs(lease, consumer, letters, logs).await?;
+                let added = store.dead_letters.park(lease, consumer, letters).await?;
                 fail_point!("relay::after_park");
                 watch.record_parking();
                 repeats.record(self, (letters, seqs), added).await
             }
             StoreOp::Resolve { ids } => {
                 fail_point!("relay::before_resolve");
-                store.dead_letters.resolve(lease, consumer, ids).await
+                store.dead_letters.resolve(lease, consumer, ids, CountedBy::Removal).await
             }
             StoreOp::Refuse { id, state, reason, attempts, log } => {
                 let letters = &store.dead_letters;
                 let mut all = letters.attempt_log(*id).await?;
                 all.merge(log);
-                letters.refuse_with_log(lease, *id, *state, reason, *attempts, &all).await
+                letters.refuse(lease, *id, *state, reason, *attempts, &all).await
             }
             StoreOp::RequeueIfResumed { key } => {
                 let pause = Control::PauseKey { sink: consumer.clone(), key: key.clone() };
@@ -141,14 +134,14 @@ impl StoreWriter {
                 };
                 store.dead_letters.requeue(&filter).await.map(drop)
             }
-            StoreOp::Advance { to, end, tally, filtered, is_in_round } => {
+            StoreOp::Advance { to, end, tally, is_in_round } => {
                 watch.check(self).await?;
                 fail_point!("relay::before_checkpoint");
                 let removed = repeats.remove_below(self, *end).await?;
                 let parked = tally.parked.saturating_sub(removed);
-                let tally = Tally { published: tally.published + removed, parked };
+                let tally = Tally { published: tally.published + removed, parked, ..*tally };
                 let lease = Arc::clone(lease);
-                let advance = Advance { lease, to: to.clone(), tally, filtered: *filtered };
+                let advance = Advance { lease, to: to.clone(), tally };
                 if *is_in_round {
                     self.rounds.write_together(self, &advance).await?;
                 } else {
@@ -227,7 +220,9 @@ pub(crate) fn measure_log(log: &AttemptLog) -> usize {
 
 fn measure_logs(op: &StoreOp) -> usize {
     match op {
-        StoreOp::Park { logs, .. } => logs.iter().map(measure_log).sum(),
+        StoreOp::Park { letters, .. } => {
+            letters.iter().map(|letter| measure_log(&letter.log)).sum()
+        }
         StoreOp::Refuse { log, .. } => measure_log(log),
         _ => 0,
     }
@@ -263,11 +258,10 @@ impl StoreOps {
         self.records += covered_records(&op);
         match (self.queue.back_mut(), op) {
             (
-                Some(StoreOp::Park { letters, logs, seqs, keys }),
-                StoreOp::Park { letters: more, logs: more_logs, seqs: more_seqs, keys: more_keys },
+                Some(StoreOp::Park { letters, seqs, keys }),
+                StoreOp::Park { letters: more, seqs: more_seqs, keys: more_keys },
             ) if letters.len() + more.len() <= MAX_LETTERS => {
                 letters.extend(more);
-                logs.extend(more_logs);
                 seqs.extend(more_seqs);
                 keys.extend(more_keys);
             }
@@ -277,20 +271,14 @@ impl StoreOps {
                 ids.extend(more);
             }
             (
-                Some(StoreOp::Advance { to, end, tally, filtered, .. }),
-                StoreOp::Advance {
-                    to: further,
-                    end: later,
-                    tally: more,
-                    filtered: more_filtered,
-                    ..
-                },
+                Some(StoreOp::Advance { to, end, tally, .. }),
+                StoreOp::Advance { to: further, end: later, tally: more, .. },
             ) => {
                 *to = further;
                 *end = later;
                 tally.published += more.published;
                 tally.parked += more.parked;
-                *filtered += more_filtered;
+                tally.filtered += more.filtered;
             }
             (_, op) => self.queue.push_back(op),
         }

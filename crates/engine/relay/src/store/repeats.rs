@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 
 use postrider_core::limits::WINDOW_RECORDS;
+use postrider_core::store::CountedBy;
 use postrider_core::{DeadLetterId, Event, EventId, Key, NewDeadLetter, Position, Result};
 
 use crate::store::ops::{MAX_LETTERS, StoreWriter};
@@ -93,13 +94,13 @@ impl Repeats {
         let list = |seqs: Range<Seq>| Vec::from_iter(self.found.range(seqs).map(|(_, id)| *id));
         // No relay reads these events again, so their removal has to count them.
         for ids in list(0..self.covered).chunks(MAX_LETTERS) {
-            store.dead_letters.resolve(lease, consumer, ids).await?;
+            store.dead_letters.resolve(lease, consumer, ids, CountedBy::Removal).await?;
         }
-        let mut uncounted = 0;
-        for ids in list(self.covered..end).chunks(MAX_LETTERS) {
-            uncounted += store.dead_letters.resolve_uncounted(lease, consumer, ids).await?;
+        let uncounted = list(self.covered..end);
+        for ids in uncounted.chunks(MAX_LETTERS) {
+            store.dead_letters.resolve(lease, consumer, ids, CountedBy::Checkpoint).await?;
         }
-        Ok(uncounted)
+        Ok(uncounted.len() as u64)
     }
 
     /// Records that the stored checkpoint covers the records below `end`.

@@ -64,9 +64,9 @@ impl CheckpointRounds {
     /// Moves a checkpoint at once, in a write of its own.
     pub(crate) async fn write_alone(&self, writer: &StoreWriter, own: &Advance) -> Result<()> {
         let StoreWriter { store, clock, consumer, .. } = writer;
-        let Advance { lease, to, tally, filtered } = own;
+        let Advance { lease, to, tally } = own;
         let began = clock.elapsed();
-        store.checkpoints.advance_filtered(lease, consumer, to, *tally, *filtered).await?;
+        store.checkpoints.advance(lease, consumer, to, *tally).await?;
         lock(&self.0).pace.record(clock.elapsed().saturating_sub(began));
         Ok(())
     }

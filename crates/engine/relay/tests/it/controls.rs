@@ -27,7 +27,10 @@ async fn set(fixture: &Fixture, controls: &[Control]) {
     let reason = "why".to_owned();
     let action = Action { actor, verb, detail: String::new(), reason };
     let history: &dyn History = &fixture.store;
-    history.record(action, &|old| !controls.contains(old), controls).await.expect("recorded");
+    history
+        .record(action, Default::default(), &|old| !controls.contains(old), controls)
+        .await
+        .expect("recorded");
 }
 
 fn pause(partition: Option<PartitionId>) -> Control {

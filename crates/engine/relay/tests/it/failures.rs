@@ -7,8 +7,8 @@ use std::time::Duration;
 use postrider_conformance::samples::{event, key};
 use postrider_core::{
     BatchLimit, Capabilities, Chain, ConsumerName, DeadLetterFilter, DeadLetterState, DeadLetters,
-    Error, ErrorKind, OnFailure, Outcome, PartitionId, Position, Publish, ReadOutcome, Reader,
-    Result, RetryPolicy, Sink, Source, StartFrom,
+    Duty, DutyTurn, Error, ErrorKind, LaterEvents, OnFailure, Outcome, PartitionId, Position,
+    Publish, ReadOutcome, Reader, Result, RetryPolicy, Sink, Source, StartFrom,
 };
 use postrider_relay::{Relay, SinkState};
 use postrider_sink_memory::Fault;
@@ -262,6 +262,28 @@ impl<S: Source> Source for FencedSource<S> {
 
     async fn partitions(&self, consumer: &ConsumerName) -> Result<Vec<PartitionId>> {
         self.inner.partitions(consumer).await
+    }
+
+    fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
+        self.inner.later_events()
+    }
+
+    async fn mark(&self, partition: &PartitionId) -> Result<Position> {
+        self.inner.mark(partition).await
+    }
+
+    async fn has_passed(
+        &self,
+        consumer: &ConsumerName,
+        partition: &PartitionId,
+        checkpoint: &Position,
+        mark: &Position,
+    ) -> Result<bool> {
+        self.inner.has_passed(consumer, partition, checkpoint, mark).await
+    }
+
+    async fn work_on(&self, duty: Duty) -> Result<DutyTurn> {
+        self.inner.work_on(duty).await
     }
 
     async fn open(

@@ -4,7 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use postrider_conformance::samples::{consumer, event, group, relay as relay_id};
-use postrider_core::{Acquired, ErrorKind, Leases, PartitionId, RetentionPolicy};
+use postrider_core::{
+    Acquired, Clock, ConsumerName, Duty, DutyTurn, ErrorKind, LaterEvents, Leases, PartitionId,
+    Position, Reader, Result, RetentionPolicy, Source, StartFrom,
+};
 use postrider_relay::{Relay, Retain, SinkOptions};
 use postrider_sink_memory::{Fault, MemorySink};
 
@@ -141,7 +144,7 @@ async fn a_relay_that_lost_its_lease_writes_no_checkpoint() {
     // The database gives the lease to another, as after a stop longer than the TTL.
     let partition = PartitionId::numbered(0, 1);
     let held = fixture.store.leases(&group("relays")).await.expect("answers");
-    let ours = postrider_core::HeldLease::granted(
+    let ours = HeldLease::granted(
         group("relays"),
         partition.clone(),
         held[0].holder.clone(),
@@ -154,7 +157,7 @@ async fn a_relay_that_lost_its_lease_writes_no_checkpoint() {
     fixture.wait_for_delivered(10).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(a.status.snapshot().partitions.is_empty(), "the worker stepped down");
-    let progress = postrider_core::Checkpoints::progress(&fixture.store).await.expect("answers");
+    let progress = Checkpoints::progress(&fixture.store).await.expect("answers");
     assert!(progress.iter().all(|one| one.checkpoint.published == 0), "{progress:?}");
     a.kill().await;
 }
@@ -253,28 +256,47 @@ async fn retention_waits_until_every_sink_has_begun() {
 /// Opens the reader of the sink `late` only after a minute.
 struct LateSource<S> {
     inner: Arc<S>,
-    clock: Arc<dyn postrider_core::Clock>,
+    clock: Arc<dyn Clock>,
 }
 
 #[async_trait::async_trait]
-impl<S: postrider_core::Source> postrider_core::Source for LateSource<S> {
+impl<S: Source> Source for LateSource<S> {
     fn identity(&self) -> String {
         self.inner.identity()
     }
 
-    async fn partitions(
-        &self,
-        consumer: &postrider_core::ConsumerName,
-    ) -> postrider_core::Result<Vec<PartitionId>> {
+    async fn partitions(&self, consumer: &ConsumerName) -> Result<Vec<PartitionId>> {
         self.inner.partitions(consumer).await
+    }
+
+    fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
+        self.inner.later_events()
+    }
+
+    async fn mark(&self, partition: &PartitionId) -> Result<Position> {
+        self.inner.mark(partition).await
+    }
+
+    async fn has_passed(
+        &self,
+        consumer: &ConsumerName,
+        partition: &PartitionId,
+        checkpoint: &Position,
+        mark: &Position,
+    ) -> Result<bool> {
+        self.inner.has_passed(consumer, partition, checkpoint, mark).await
+    }
+
+    async fn work_on(&self, duty: Duty) -> Result<DutyTurn> {
+        self.inner.work_on(duty).await
     }
 
     async fn open(
         &self,
-        consumer: &postrider_core::ConsumerName,
+        consumer: &ConsumerName,
         partition: &PartitionId,
-        from: postrider_core::StartFrom,
-    ) -> postrider_core::Result<Box<dyn postrider_core::Reader>> {
+        from: StartFrom,
+    ) -> Result<Box<dyn Reader>> {
         if consumer.as_str() == "late" {
             self.clock.sleep(Duration::from_secs(60)).await;
         }

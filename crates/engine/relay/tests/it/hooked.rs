@@ -2,16 +2,18 @@
 //!
 //! Invariant: without a hook, a call behaves like the inner store's.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use postrider_core::store::CountedBy;
 use postrider_core::{
-    Acquired, Advance, BatchLimit, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress,
-    DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState, DeadLetters, Error, GroupName,
-    Heartbeat, HeldLease, History, HistoryRow, Key, LeaseInfo, Leases, NewDeadLetter, News,
-    PartitionId, Position, Pruned, RelayId, Renewal, Result, Retention, RetentionPolicy, Successor,
-    Tally,
+    Acquired, Advance, AttemptLog, BatchLimit, Checkpoint, Checkpoints, ConsumerName,
+    ConsumerProgress, DeadLetter, DeadLetterFilter, DeadLetterHead, DeadLetterId, DeadLetterState,
+    DeadLetters, Error, GroupName, Heartbeat, HeldLease, History, HistoryRow, Key, LeaseInfo,
+    Leases, NewDeadLetter, News, PartitionId, Position, Pruned, RelayId, Result, Retention,
+    RetentionPolicy, Successor, Tally,
 };
 use postrider_store_memory::MemoryStore;
 
@@ -82,8 +84,8 @@ impl Leases for HookedStore {
         self.inner.acquire(group, partition, relay, ttl).await
     }
 
-    async fn renew(&self, leases: &[&HeldLease], ttl: Duration) -> Result<Vec<Renewal>> {
-        self.inner.renew(leases, ttl).await
+    async fn relays(&self, group: &GroupName) -> Result<Vec<RelayId>> {
+        self.inner.relays(group).await
     }
 
     /// As a store that keeps the holders alive by it.
@@ -94,7 +96,7 @@ impl Leases for HookedStore {
         ttl: Duration,
     ) -> Result<Heartbeat> {
         self.run_hook(Call::Heartbeat).await?;
-        let renewals = self.inner.renew(leases, ttl).await?;
+        let renewals = self.inner.heartbeat(group, leases, ttl).await?.renewals;
         if self.heartbeats == HeartbeatMode::Bare {
             return Ok(Heartbeat { renewals, news: None });
         }
@@ -115,6 +117,16 @@ impl Leases for HookedStore {
     async fn leases(&self, group: &GroupName) -> Result<Vec<LeaseInfo>> {
         self.run_hook(Call::Leases).await?;
         self.inner.leases(group).await
+    }
+
+    /// As a store that shares no rate limit.
+    async fn reserve_rate(
+        &self,
+        _: &ConsumerName,
+        _: Duration,
+        _: Duration,
+    ) -> Result<Option<Duration>> {
+        Ok(None)
     }
 }
 
@@ -159,6 +171,14 @@ impl Checkpoints for HookedStore {
         self.inner.finish(lease, consumer, successors).await
     }
 
+    async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {
+        self.inner.count_filtered().await
+    }
+
+    async fn rename_consumer(&self, old: &ConsumerName, new: &ConsumerName) -> Result<()> {
+        self.inner.rename_consumer(old, new).await
+    }
+
     async fn progress(&self) -> Result<Vec<ConsumerProgress>> {
         self.run_hook(Call::Other("progress")).await?;
         self.inner.progress().await
@@ -201,14 +221,14 @@ impl DeadLetters for HookedStore {
         self.inner.count_blocking(consumer, partition).await
     }
 
-    async fn released_after(
+    async fn released(
         &self,
         consumer: &ConsumerName,
         partition: &PartitionId,
-        after: DeadLetterId,
+        after: Option<DeadLetterId>,
         limit: BatchLimit,
     ) -> Result<Vec<DeadLetter>> {
-        let letters = self.inner.released_after(consumer, partition, after, limit).await?;
+        let letters = self.inner.released(consumer, partition, after, limit).await?;
         self.run_hook(Call::Released).await?;
         Ok(letters)
     }
@@ -218,18 +238,10 @@ impl DeadLetters for HookedStore {
         lease: &HeldLease,
         consumer: &ConsumerName,
         ids: &[DeadLetterId],
+        counted_by: CountedBy,
     ) -> Result<()> {
         self.run_hook(Call::Other("resolve")).await?;
-        self.inner.resolve(lease, consumer, ids).await
-    }
-
-    async fn resolve_uncounted(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        ids: &[DeadLetterId],
-    ) -> Result<u64> {
-        self.inner.resolve_uncounted(lease, consumer, ids).await
+        self.inner.resolve(lease, consumer, ids, counted_by).await
     }
 
     async fn refuse(
@@ -239,9 +251,10 @@ impl DeadLetters for HookedStore {
         state: DeadLetterState,
         reason: &str,
         attempts: u32,
+        log: &AttemptLog,
     ) -> Result<()> {
         self.run_hook(Call::Other("refuse")).await?;
-        self.inner.refuse(lease, id, state, reason, attempts).await
+        self.inner.refuse(lease, id, state, reason, attempts, log).await
     }
 
     async fn list(
@@ -252,6 +265,25 @@ impl DeadLetters for HookedStore {
     ) -> Result<Vec<DeadLetter>> {
         self.run_hook(Call::Other("list")).await?;
         self.inner.list(filter, after, limit).await
+    }
+
+    async fn list_heads(
+        &self,
+        filter: &DeadLetterFilter,
+        after: Option<DeadLetterId>,
+        limit: usize,
+    ) -> Result<Vec<DeadLetterHead>> {
+        self.run_hook(Call::Other("list")).await?;
+        self.inner.list_heads(filter, after, limit).await
+    }
+
+    async fn count(&self, filter: &DeadLetterFilter) -> Result<u64> {
+        self.run_hook(Call::Other("list")).await?;
+        self.inner.count(filter).await
+    }
+
+    async fn attempt_log(&self, id: DeadLetterId) -> Result<AttemptLog> {
+        self.inner.attempt_log(id).await
     }
 
     async fn requeue(&self, filter: &DeadLetterFilter) -> Result<u64> {

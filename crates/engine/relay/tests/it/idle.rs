@@ -7,8 +7,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use postrider_conformance::samples::{event, key};
 use postrider_core::{
-    ConsumerName, DeadLetterFilter, DeadLetters, ErrorKind, FeedSource, OnFailure, PartitionId,
-    Reader, Result, RetryPolicy, Source, StartFrom,
+    ConsumerName, DeadLetterFilter, DeadLetters, Duty, DutyTurn, ErrorKind, FeedSource,
+    LaterEvents, OnFailure, PartitionId, Position, Reader, Result, RetryPolicy, Source, StartFrom,
 };
 use postrider_sink_memory::Fault;
 use postrider_store_memory::MemoryStore;
@@ -40,6 +40,28 @@ impl Source for CountingSource {
     async fn partitions(&self, consumer: &ConsumerName) -> Result<Vec<PartitionId>> {
         count(&self.calls, "partitions");
         self.inner.partitions(consumer).await
+    }
+
+    fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
+        self.inner.later_events()
+    }
+
+    async fn mark(&self, partition: &PartitionId) -> Result<Position> {
+        self.inner.mark(partition).await
+    }
+
+    async fn has_passed(
+        &self,
+        consumer: &ConsumerName,
+        partition: &PartitionId,
+        checkpoint: &Position,
+        mark: &Position,
+    ) -> Result<bool> {
+        self.inner.has_passed(consumer, partition, checkpoint, mark).await
+    }
+
+    async fn work_on(&self, duty: Duty) -> Result<DutyTurn> {
+        self.inner.work_on(duty).await
     }
 
     async fn open(

@@ -203,10 +203,12 @@ async fn a_run_with_a_deadline_outlasts_an_outage() {
     fixture.append_dealt(1, 1);
     fixture.sink.set_outage(Some(Fault::Refuse(ErrorKind::Transient)));
     let store = Arc::new(fixture.store.clone());
-    let relay = Relay::builder(fixture.source(), store, Fixture::options("a"))
+    let mut options = Fixture::options("a");
+    options.has_deadline = true;
+    let relay = Relay::builder(fixture.source(), store, options)
         .clock(Arc::clone(&fixture.clock))
         .sink(Fixture::sink_options(), Arc::new(SharedSink(fixture.sink.clone())));
-    let run = relay.build().expect("valid").run_once_with(CancellationToken::new(), true);
+    let run = relay.build().expect("valid").run_once(CancellationToken::new());
     let (report, ()) = tokio::join!(run, async {
         sleep(Duration::from_secs(100)).await;
         fixture.sink.set_outage(None);

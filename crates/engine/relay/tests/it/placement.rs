@@ -62,7 +62,10 @@ async fn a_stopped_or_drained_relay_hands_over_before_its_leases_expire() {
     let [actor, verb, detail, reason] = ["operator", "drain", "", ""].map(str::to_owned);
     let drain = [Control::Drain { group: group("g"), relay: relay("b") }];
     let history: &dyn History = &fleet.control;
-    history.record(Action { actor, verb, detail, reason }, &|_| false, &drain).await.unwrap();
+    history
+        .record(Action { actor, verb, detail, reason }, Default::default(), &|_| false, &drain)
+        .await
+        .unwrap();
     assert_eq!(fleet.count_after(3).await, [0, 0, 16]);
     assert!(fleet.slots[1].borrow().is_drained);
 }

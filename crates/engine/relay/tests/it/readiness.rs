@@ -7,8 +7,8 @@ use std::time::Duration;
 use postrider_conformance::samples::event;
 use postrider_core::limits::WINDOW_RECORDS;
 use postrider_core::{
-    BatchLimit, ConsumerName, Error, ErrorKind, Feed, FeedPage, FeedSource, PartitionId,
-    PollInterval, Position, Result, Timestamp,
+    BatchLimit, ConsumerName, Error, ErrorKind, Feed, FeedPage, FeedSource, LaterEvents,
+    PartitionId, PollInterval, Position, Result, Timestamp,
 };
 use postrider_sink_memory::Fault;
 
@@ -155,6 +155,10 @@ struct BlockedFeed(AtomicBool);
 impl Feed for BlockedFeed {
     fn identity(&self) -> String {
         "blocked".to_owned()
+    }
+
+    fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
+        None
     }
 
     async fn partitions(&self, _: &ConsumerName) -> Result<Vec<PartitionId>> {

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use postrider_conformance::samples::{consumer, fresh_id, key, number};
 use postrider_core::{
-    BatchLimit, Capabilities, ConsumerName, ErrorKind, Feed, FeedPage, Outcome, PartitionId,
-    Position, Publish, Result, Sink, StartFrom, Successor, Timestamp,
+    BatchLimit, Capabilities, ConsumerName, ErrorKind, Feed, FeedPage, LaterEvents, Outcome,
+    PartitionId, Position, Publish, Result, Sink, StartFrom, Successor, Timestamp,
 };
 use postrider_relay::{Replay, ReplayReport};
 use postrider_sink_memory::{Fault, MemorySink};
@@ -110,7 +110,7 @@ async fn an_event_that_is_refused_is_reported_and_passed_over() {
     fixture.sink.fail_key(key("k1"), Fault::Refuse(ErrorKind::Permanent));
     let report = run(replay(&fixture)).await;
     assert_eq!((report.progress.published, report.failures), (5, 5));
-    assert!(report.failed[0].1.contains("scripted"), "{:?}", report.failed[0]);
+    assert!(report.failed[0].reason.contains("scripted"), "{:?}", report.failed[0]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -188,6 +188,10 @@ fn parent_partition() -> PartitionId {
 impl Feed for SplitFeed {
     fn identity(&self) -> String {
         self.0.identity()
+    }
+
+    fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
+        None
     }
 
     async fn partitions(&self, _: &ConsumerName) -> Result<Vec<PartitionId>> {

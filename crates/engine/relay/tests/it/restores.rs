@@ -1,5 +1,6 @@
 //! A backup is restored while the relay keeps its leases.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -45,6 +46,14 @@ impl Checkpoints for Restorable {
 
     async fn finish(&self, lease: &HeldLease, of: &ConsumerName, next: &[Successor]) -> Result<()> {
         self.store.finish(lease, &self.rename(of), next).await
+    }
+
+    async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {
+        self.store.count_filtered().await
+    }
+
+    async fn rename_consumer(&self, old: &ConsumerName, new: &ConsumerName) -> Result<()> {
+        self.store.rename_consumer(&self.rename(old), &self.rename(new)).await
     }
 
     async fn progress(&self) -> Result<Vec<ConsumerProgress>> {

@@ -10,7 +10,7 @@ use postrider_core::{
     Capabilities, Chain, Checkpoints, Entry, ErrorKind, EventField, EventFilter, Feed, Malformed,
     NewEvent, Position, RelayStore, Sink, StartFrom, Timestamp,
 };
-use postrider_relay::{RateLimit, Relay, Replay, SinkRules};
+use postrider_relay::{RateLimit, Relay, Replay, SinkOptions};
 use postrider_sink_memory::Fault;
 use tokio::time::sleep;
 
@@ -23,26 +23,26 @@ fn build_on(
     fixture: &Fixture,
     store: impl Into<RelayStore>,
     name: &str,
-    rules: SinkRules,
+    options: SinkOptions,
 ) -> Relay {
     let sink = Arc::new(SharedSink(fixture.sink.clone()));
     Relay::builder(fixture.source(), store, Fixture::options(name))
         .clock(Arc::clone(&fixture.clock))
-        .sink_with_rules(Fixture::sink_options(), rules, sink)
+        .sink(options, sink)
         .build()
         .expect("valid options")
 }
 
-fn run(fixture: &Fixture, name: &str, rules: SinkRules) -> RunningRelay {
-    start(build_on(fixture, Arc::new(fixture.store.clone()), name, rules))
+fn run(fixture: &Fixture, name: &str, options: SinkOptions) -> RunningRelay {
+    start(build_on(fixture, Arc::new(fixture.store.clone()), name, options))
 }
 
-fn limit(per_second: u32) -> SinkRules {
-    SinkRules::default().rate(RateLimit::new(per_second))
+fn limit(per_second: u32) -> SinkOptions {
+    Fixture::sink_options().rate(RateLimit::new(per_second))
 }
 
-fn only_orders() -> SinkRules {
-    SinkRules::default().filter(EventFilter::default().include(EventField::Type, ["Order*"]))
+fn only_orders() -> SinkOptions {
+    Fixture::sink_options().filter(EventFilter::default().include(EventField::Type, ["Order*"]))
 }
 
 fn unwanted(name: &str) -> NewEvent {
@@ -115,18 +115,18 @@ fn a_malformed_row_is_filtered_only_by_its_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replaced_sink_keeps_its_filter_and_new_rules_apply_to_later_events() {
+async fn a_running_sinks_new_filter_applies_to_later_events() {
     let fixture = Fixture::new(1);
     let relay = build_on(&fixture, Arc::new(fixture.store.clone()), "a", only_orders());
     let sinks = relay.sinks();
     let _relay = start(relay);
     let sink: Arc<dyn Sink> = Arc::new(fixture.sink.clone());
-    sinks.replace(vec![(Fixture::sink_options(), Arc::clone(&sink))]).await.expect("works");
+    sinks.replace(vec![(only_orders(), Arc::clone(&sink))]).await.expect("works");
     fixture.append(&[unwanted("early")]);
     sleep(SECOND * 2).await;
-    let with = |rules| vec![(Fixture::sink_options(), rules, Arc::clone(&sink))];
-    assert!(sinks.replace_with_rules(with(limit(0))).await.is_err());
-    sinks.replace_with_rules(with(SinkRules::default())).await.expect("works");
+    let with = |options| vec![(options, Arc::clone(&sink))];
+    assert!(sinks.replace(with(limit(0))).await.is_err());
+    sinks.replace(with(Fixture::sink_options())).await.expect("works");
     fixture.append(&[unwanted("late")]);
     sleep(SECOND * 2).await;
     let keys = fixture.sink.deliveries().into_iter().map(|one| one.event.key().clone());
@@ -168,13 +168,13 @@ async fn a_store_without_a_bucket_shares_the_rate_by_partitions() {
 #[tokio::test(start_paused = true)]
 async fn a_burst_goes_at_once_and_only_once() {
     let fixture = Fixture::new(4);
-    let rules = SinkRules::default().rate(RateLimit::new(10).burst(200));
+    let options = Fixture::sink_options().rate(RateLimit::new(10).burst(200));
     fixture.append_dealt(1_000, 50);
-    let relay = run(&fixture, "a", rules.clone());
+    let relay = run(&fixture, "a", options.clone());
     sleep(SECOND).await;
     assert!((200..=210).contains(&fixture.sink.delivered()), "{}", fixture.sink.delivered());
     relay.stop().await;
-    let _relay = run(&fixture, "b", rules);
+    let _relay = run(&fixture, "b", options);
     assert_rate(&fixture, 10).await;
 }
 
@@ -221,7 +221,8 @@ async fn a_stop_under_a_limit_is_quick_and_repeats_nothing() {
         fixture.append_dealt(300, 1);
         fixture.append_dealt(300, 100);
         for name in ["a", "b", "c"] {
-            let relay = run(&fixture, name, SinkRules::default().rate(RateLimit::new(20).burst(1)));
+            let relay =
+                run(&fixture, name, Fixture::sink_options().rate(RateLimit::new(20).burst(1)));
             sleep(SECOND * 7).await;
             let began = fixture.clock.elapsed();
             relay.stop().await;
@@ -264,12 +265,12 @@ async fn a_replay_names_blocked_keys_beforehand_and_shares_the_rate_with_the_rel
     let partitions = store.partitions(&name).await.expect("works");
     replay.hold_back_blocked_keys(store.clone(), name.clone(), partitions);
     replay.limit_rate(store, name.clone(), rate).expect("works");
-    let dry = replay.run_with_details(&name, |_| {}).await.expect("works");
+    let dry = replay.run(&name, |_| {}).await.expect("works");
     assert_eq!(dry.blocked, [(key("bad"), 2)].into());
-    assert_eq!((dry.filtered, dry.report.progress.matched, dry.report.failures), (1, 902, 0));
+    assert_eq!((dry.filtered, dry.progress.matched, dry.failures), (1, 902, 0));
     replay.sink = Some(Arc::new(fixture.sink.clone()));
-    let (sent, ()) =
-        tokio::join!(replay.run_with_details(&name, |_| {}), assert_rate(&fixture, 50));
+    let (sent, ()) = tokio::join!(replay.run(&name, |_| {}), assert_rate(&fixture, 50));
     let sent = sent.expect("works");
-    assert_eq!((sent.report.progress.published, sent.failed_keys), (900, vec![key("bad"); 2]));
+    let failed_keys = Vec::from_iter(sent.failed.into_iter().map(|failure| failure.key));
+    assert_eq!((sent.progress.published, failed_keys), (900, vec![key("bad"); 2]));
 }

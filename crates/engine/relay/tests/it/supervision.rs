@@ -6,7 +6,7 @@ use std::time::Duration;
 use postrider_conformance::samples::event;
 use postrider_core::{
     BatchLimit, Checkpoints, ConsumerName, Error, ErrorKind, Feed, FeedPage, FeedSource,
-    PartitionId, PollInterval, Position, Result, Timestamp,
+    LaterEvents, PartitionId, PollInterval, Position, Result, Timestamp,
 };
 use postrider_relay::{Relay, RelayOptions};
 use postrider_store_memory::MemoryStore;
@@ -53,6 +53,10 @@ impl Database {
 impl Feed for Database {
     fn identity(&self) -> String {
         self.store.identity()
+    }
+
+    fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
+        None
     }
 
     async fn partitions(&self, consumer: &ConsumerName) -> Result<Vec<PartitionId>> {

@@ -9,9 +9,10 @@ use std::time::Duration;
 use postrider_conformance::clock::{ManualClock, TokioClock};
 use postrider_conformance::faulty::{FaultInjector, FaultRates, Faulty};
 use postrider_conformance::samples::{WHOLE, consumer, event, group, number, relay};
+use postrider_core::store::CountedBy;
 use postrider_core::{
-    Acquired, BatchLimit, Checkpoints, DeadLetterFilter, DeadLetterState, DeadLetters, Entry,
-    ErrorKind, FeedSource, HeldLease, Leases, NewDeadLetter, PartitionId, PollInterval,
+    Acquired, AttemptLog, BatchLimit, Checkpoints, DeadLetterFilter, DeadLetterState, DeadLetters,
+    Entry, ErrorKind, FeedSource, HeldLease, Leases, NewDeadLetter, PartitionId, PollInterval,
     ReadOutcome, Reader, Record, Result, Source, StartFrom, Tally,
 };
 use postrider_store_memory::MemoryStore;
@@ -120,6 +121,7 @@ async fn writes_that_are_tried_again_end_as_without_faults() {
         let records = read(&mut *fixture.reader().await, 2).await;
         let lease = acquire(&store).await;
         let letter = NewDeadLetter {
+            log: AttemptLog::default(),
             entry: Entry::Record(records[0].clone()),
             state: DeadLetterState::Parked,
             reason: "refused".to_owned(),
@@ -132,9 +134,12 @@ async fn writes_that_are_tried_again_end_as_without_faults() {
         retry_until_ok(async || store.advance(&lease, &sink, to, none).await).await;
         let all = DeadLetterFilter::default();
         retry_until_ok(async || store.requeue(&all).await).await;
-        let free = retry_until_ok(async || store.released(&sink, &only, WHOLE).await).await;
+        let free = retry_until_ok(async || store.released(&sink, &only, None, WHOLE).await).await;
         assert_eq!(free.len(), 1, "parked once, seed {seed}");
-        retry_until_ok(async || store.resolve(&lease, &sink, &[free[0].id]).await).await;
+        retry_until_ok(async || {
+            store.resolve(&lease, &sink, &[free[0].id], CountedBy::Removal).await
+        })
+        .await;
         let kept = retry_until_ok(async || store.checkpoint(&sink, &only).await).await.unwrap();
         assert_eq!((kept.published, &kept.position), (1, to), "seed {seed}");
         assert!(fixture.injector.fault_count() > 0, "seed {seed} struck nothing");

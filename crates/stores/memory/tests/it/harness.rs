@@ -25,9 +25,6 @@ pub(crate) struct MemoryHarness {
 impl StoreHarness for MemoryHarness {
     type Store = MemoryStore;
     type Transaction = MemoryTransaction;
-    const REQUIRES_OPTIONAL: bool = true;
-    const MOVES_CHECKPOINTS_TOGETHER: bool = true;
-
     async fn fresh(partitions: u32) -> Self {
         let clock = Arc::new(ManualClock::default());
         Self { store: Arc::new(MemoryStore::new(partitions, clock.clone())), clock }

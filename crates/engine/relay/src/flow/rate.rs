@@ -1,38 +1,13 @@
-//! Which events a sink gets, and how fast.
+//! How fast a sink may get events.
 
 use std::fmt;
 use std::time::Duration;
 
-use postrider_core::{Error, EventFilter, Result};
+use postrider_core::{Error, Result};
 
 /// The highest rate and the largest burst. Stores count the time between two events in whole
 /// microseconds, so they cannot limit a higher rate.
 const MAX_EVENTS: u32 = 1_000_000;
-
-/// A sink's filter and rate limit. By default it gets all events, as fast as it takes them.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-#[non_exhaustive]
-pub struct SinkRules {
-    /// Selects the events that the sink gets. The sink's checkpoint moves past the other events,
-    /// and counts them as filtered.
-    pub filter: EventFilter,
-    /// The rate limit for all relays together. Retries count towards the limit too.
-    pub rate: Option<RateLimit>,
-}
-
-impl SinkRules {
-    /// Sets the filter.
-    #[must_use]
-    pub fn filter(self, filter: EventFilter) -> Self {
-        Self { filter, ..self }
-    }
-
-    /// Sets the rate limit.
-    #[must_use]
-    pub fn rate(self, rate: RateLimit) -> Self {
-        Self { rate: Some(rate), ..self }
-    }
-}
 
 /// A rate limit, in events per second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
