@@ -7,7 +7,8 @@ use std::time::Duration;
 use diesel::connection::{Connection, SimpleConnection, TransactionManager};
 use diesel::r2d2::{self, ConnectionManager, CustomizeConnection, R2D2Connection};
 use futures_util::FutureExt;
-use postrider_app::{Outbox, Pool, Transaction, async_trait};
+use postrider_app::Outbox;
+use postrider_app::adapter::{Pool, Transaction, async_trait};
 use serde_json::{Value, json};
 
 use crate::inbox::{Run, SharedPool, make_event, report_delivery};

@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::task::Poll;
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
-use postrider_app::{AsyncPool, Decision, Error, Feed, Inbox, Received, async_trait};
+use postrider_app::adapter::{AsyncPool, async_trait};
+use postrider_app::{Decision, Error, Feed, Inbox, Received};
 use serde_json::{Value, json};
 use sqlx::{AssertSqlSafe, Connection, Executor, PgConnection};
 

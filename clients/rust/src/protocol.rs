@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use postrider_app::{BoxError, Error, Headers, NewEvent, Received};
+use postrider_app::types::Headers;
+use postrider_app::{BoxError, Error, NewEvent, Received};
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use postrider_app::{EventId, NewEvent, OnDuplicate, Outbox, TraceContext, async_trait};
+use postrider_app::adapter::async_trait;
+use postrider_app::types::{OnDuplicate, TraceContext};
+use postrider_app::{EventId, NewEvent, Outbox};
 use serde_json::Value;
 
 use crate::protocol::{Event, Request, Result, Step, Unrepresentable, find_code};
@@ -26,7 +28,7 @@ pub trait Session: Send {
 /// Implements `Session` for a type of an async driver, given how it runs plain SQL.
 macro_rules! session {
     ($type:ty, |$tx:ident, $sql:ident| $run:expr) => {
-        #[postrider_app::async_trait]
+        #[postrider_app::adapter::async_trait]
         impl $crate::steps::Session for $type {
             async fn run_sql(&mut self, $sql: &str) -> Result<()> {
                 let $tx = self;

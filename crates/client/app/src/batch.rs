@@ -10,7 +10,9 @@ use postrider_core::{Event, TRACEPARENT, TRACESTATE};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{Dialect, EventId, NewEvent, Received, Timestamp, TraceContext};
+use crate::adapter::Dialect;
+use crate::types::{Timestamp, TraceContext};
+use crate::{EventId, NewEvent, Received};
 
 #[derive(Serialize)]
 struct Row<'a> {

@@ -11,10 +11,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use send_wrapper::SendWrapper;
 
+use crate::adapter::{AsyncTransaction, Dialect, Transaction, Value};
 use crate::transaction::Rows;
-use crate::{
-    AsyncTransaction, Dialect, EventId, NewEvent, Outbox, Received, Result, Transaction, Value,
-};
+use crate::{EventId, NewEvent, Outbox, Received, Result};
 
 struct Unpark(Thread);
 

@@ -14,7 +14,8 @@ use postrider_core::{TRACEPARENT, TRACESTATE};
 use serde_json::value::RawValue;
 
 use crate::error::refuse;
-use crate::{Error, Received, Result, Timestamp};
+use crate::types::Timestamp;
+use crate::{Error, Received, Result};
 
 pub(crate) type Texts = BTreeMap<String, String>;
 

@@ -5,7 +5,8 @@
 use postrider_core::Code;
 use postrider_core::application_codes::{APPEND_LOCKED, APPLICATIONS, INBOX_LOCKED};
 
-use crate::{BoxError, Error, ErrorKind};
+use crate::types::ErrorKind;
+use crate::{BoxError, Error};
 
 /// How the three databases say that our tables or routines are missing, or are not permitted.
 const NOT_INSTALLED: [&str; 5] =

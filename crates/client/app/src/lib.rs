@@ -128,8 +128,8 @@ pub mod adapter;
 mod batch;
 #[cfg(feature = "blocking")]
 mod blocking;
-mod compat;
 pub mod decode;
+// Callers never name a driver's type, but the compiler infers it, so it cannot be private.
 #[doc(hidden)]
 pub mod drivers;
 mod error;
@@ -145,8 +145,6 @@ pub mod types;
 #[cfg(feature = "webhook")]
 pub mod webhook;
 
-#[doc(hidden)]
-pub use compat::*;
 #[cfg(feature = "feed")]
 pub use feed::Feed;
 pub use inbox::{Decision, Failure, Inbox, Outcome};

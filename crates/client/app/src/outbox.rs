@@ -9,13 +9,12 @@ use std::time::Duration;
 use postrider_core::application_codes::{APPEND_INVALID, APPEND_TRANSACTION, INBOX_TRANSACTION};
 use postrider_core::store::check_append_count;
 
+use crate::adapter::{AsyncTransaction, Dialect, Value};
 use crate::batch::{Batch, parse_listing};
 use crate::session::{Session, check_consumer};
 use crate::statements::{APPEND, APPENDED, CANCEL, COMMITTED, FIRST_TIME, Names, RESET};
-use crate::{
-    AsyncTransaction, Dialect, Error, EventId, NewEvent, OnDuplicate, Received, Result,
-    TraceContext, Value,
-};
+use crate::types::{OnDuplicate, TraceContext};
+use crate::{Error, EventId, NewEvent, Received, Result};
 
 /// Appends events in your transaction. It holds options, but no connection.
 ///

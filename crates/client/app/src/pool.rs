@@ -5,14 +5,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
 
-use crate::{AsyncTransaction, BoxError};
+use crate::BoxError;
+use crate::adapter::AsyncTransaction;
 
 /// A pool of a blocking driver, or one connection in a `Mutex`.
 #[diagnostic::on_unimplemented(
     note = "turn on the feature `r2d2`, or put a single connection into a `Mutex`"
 )]
 pub trait Pool {
-    /// What a handler gets. A `&mut` of it must implement [`Transaction`](crate::Transaction).
+    /// What a handler gets. A `&mut` of it must implement [`Transaction`](crate::adapter::Transaction).
     type Connection;
 
     /// Returns a connection that nobody else uses until it is dropped.
@@ -21,8 +22,8 @@ pub trait Pool {
     /// The pool's error, unchanged.
     fn check_out(&self) -> Result<impl DerefMut<Target = Self::Connection>, BoxError>;
 
-    /// Returns the largest number of connections, if the pool shows it.
-    #[doc(hidden)]
+    /// Returns the largest number of connections, if the pool shows it. The inbox then leaves one
+    /// of them to the application.
     fn find_pool_size(&self) -> Option<usize> {
         None
     }
@@ -76,14 +77,14 @@ pub trait AsyncPool<Driver = ()>: Sync {
     /// Returns the transaction for the inbox's own statements, usually as `Box::new(tx)`.
     fn adapt(tx: &mut Self::Transaction) -> Box<dyn AsyncTransaction<Driver> + '_>;
 
-    /// Returns the largest number of connections, if the pool shows it.
-    #[doc(hidden)]
+    /// Returns the largest number of connections, if the pool shows it. The inbox then leaves one
+    /// of them to the application.
     fn find_pool_size(&self) -> Option<usize> {
         None
     }
 
-    /// Returns an address that all clones of the pool share, if the pool shows one.
-    #[doc(hidden)]
+    /// Returns an address that all clones of the pool share, if the pool shows one. Inboxes on the
+    /// same pool then share its limit.
     fn find_pool_address(&self) -> Option<usize> {
         None
     }

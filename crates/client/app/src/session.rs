@@ -8,10 +8,11 @@ use async_trait::async_trait;
 use postrider_core::application_codes::INBOX_INVALID;
 use postrider_core::{Code, ConsumerName};
 
+use crate::adapter::{AsyncTransaction, Dialect, Value};
 use crate::error::{TAKES_NO_WRITE, classify, classify_with, describe, refuse};
 use crate::statements::{IF_PROBE_IS_SET, Names, PRUNE_INBOX, SET_PROBE, Statement};
 use crate::transaction::Rows;
-use crate::{AsyncTransaction, Dialect, Error, EventId, Result, Value};
+use crate::{Error, EventId, Result};
 
 /// A hundred years mean "forever", and every database can subtract them from its clock.
 const MAX_AGE_SECONDS: u64 = 100 * 365 * 86_400;

@@ -1,7 +1,7 @@
 //! The SQL of each call. The packages for other languages call the same routines, which do all
 //! checking and locking.
 
-use crate::Dialect;
+use crate::adapter::Dialect;
 
 /// One call in each dialect. On PostgreSQL, `{schema}` and `{outbox}` stand for the user's names.
 pub(crate) struct Statement {

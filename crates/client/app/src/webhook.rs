@@ -10,7 +10,8 @@ use uuid::Uuid;
 
 use crate::decode::{get, read_http, read_texts};
 use crate::error::refuse;
-use crate::{EventId, NewEvent, Received, Result, Timestamp};
+use crate::types::Timestamp;
+use crate::{EventId, NewEvent, Received, Result};
 
 /// Checks that a request comes from the relay, and returns its event.
 #[derive(Clone)]

@@ -173,8 +173,8 @@ async fn read_round(reader: &Arc<Reader>) -> ReadResult<()> {
         None if children.is_empty() => Ok(()),
         None => {
             let text = "the feed's discovery response is not valid: its partitions depend on each \
-                 other in a cycle; ask the feed's operator";
-            Err(Error::permanent(text).into())
+                 other in a cycle";
+            Err(Error::permanent(text).with_remedy("ask the feed's operator").into())
         }
     }
 }

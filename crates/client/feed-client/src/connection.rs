@@ -133,9 +133,9 @@ impl Connection {
         let page = Page::parse(partition, &body)?.ok_or_else(|| {
             if is_cut {
                 Error::permanent(format!(
-                    "the first {limit} bytes of the feed's response have no cursor; raise \
-                     max_page_bytes, or set the parameter pagesizehint"
+                    "the first {limit} bytes of the feed's response have no cursor"
                 ))
+                .with_remedy("raise max_page_bytes, or set the parameter pagesizehint")
             } else {
                 Error::transient("the feed's response has no cursor")
             }

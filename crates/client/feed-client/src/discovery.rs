@@ -56,7 +56,8 @@ impl Discovery {
     pub(crate) fn parse(body: &[u8]) -> Result<Self> {
         // The parser's error is dropped, because it may quote the body.
         let discovery: Self = serde_json::from_slice(body).map_err(|_| {
-            Error::transient("the response is not a FeedAPI 2 discovery document; check the url")
+            Error::transient("the response is not a FeedAPI 2 discovery document")
+                .with_remedy("check the url")
         })?;
         let ids: HashSet<Id> = discovery.partitions.iter().map(|listed| listed.id).collect();
         if ids.len() < discovery.partitions.len() || ids.len() > MAX_PARTITIONS {

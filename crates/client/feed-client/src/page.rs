@@ -61,8 +61,9 @@ impl Page {
         let Some((cursor, count, is_end)) = last else { return Ok(None) };
         if cursor.len() > MAX_CURSOR_BYTES {
             return Err(Error::permanent(format!(
-                "the feed sent a cursor of over {MAX_CURSOR_BYTES} bytes; ask its operator"
-            )));
+                "the feed sent a cursor of over {MAX_CURSOR_BYTES} bytes"
+            ))
+            .with_remedy("ask its operator"));
         }
         events.truncate(count);
         Ok(Some(Self { partition, events, cursor, is_end }))

@@ -236,19 +236,19 @@ fn find_partition_key(written: &[&TrackedEntity], raised: &[RaisedEvent]) -> Res
     let (first, partition_key) = all.next().expect("there is something to save");
     if let Some((other, its_key)) = all.find(|(_, key)| *key != partition_key) {
         return Err(Error::permanent(format!(
-            "{first} has the partition key {partition_key:?}, but {other} has {its_key:?}; use \
-             one unit of work for each partition key"
-        )));
+            "{first} has the partition key {partition_key:?}, but {other} has {its_key:?}"
+        ))
+        .with_remedy("use one unit of work for each partition key"));
     }
     Key::new(partition_key.as_str())?;
     let mut ids = BTreeSet::new();
     if let Some(twice) = written.iter().find(|tracked| !ids.insert(tracked.entity.id())) {
         return Err(Error::permanent(format!(
-            "{} {} is in this unit of work twice; add it only once, and use `entity_mut` to \
-             change it afterwards",
+            "{} {} is in this unit of work twice",
             twice.entity.document_type(),
             twice.entity.id()
-        )));
+        ))
+        .with_remedy("add it only once, and use `entity_mut` to change it afterwards"));
     }
     Ok(partition_key)
 }

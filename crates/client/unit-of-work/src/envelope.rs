@@ -66,8 +66,9 @@ impl<'a> Envelope<'a> {
     pub fn of_event(event: &'a Event, ttl_seconds: i64) -> Result<Self> {
         if event.not_before().is_some() {
             return Err(Error::unsupported(
-                "the event has not_before, which an event document cannot hold; see docs/later.md",
-            ));
+                "the event has not_before, which an event document cannot hold",
+            )
+            .with_remedy("see docs/later.md"));
         }
         let id = event.id().to_string();
         Ok(Self {
@@ -102,14 +103,16 @@ pub(crate) fn encode_event_data(raised: &RaisedEvent, at: Timestamp) -> Result<V
     let mut json = raised.event.to_json()?;
     let members: BTreeMap<Cow<'_, str>, IgnoredAny> =
         serde_json::from_slice(&json).map_err(|e| {
-            Error::permanent(format!("event {action} is not a JSON object; give it named fields"))
+            Error::permanent(format!("event {action} is not a JSON object"))
+                .with_remedy("give it named fields")
                 .with_source(e)
         })?;
     if let Some(taken) = ADDED_MEMBERS.iter().find(|name| members.contains_key(**name)) {
         return Err(Error::permanent(format!(
             "event {action} has a field {taken:?}, but Postrider adds a field of that name to \
-             every event; rename yours"
-        )));
+             every event"
+        ))
+        .with_remedy("rename yours"));
     }
     let comma = if members.is_empty() { "" } else { "," };
     let added = format!(
@@ -126,7 +129,7 @@ pub(crate) fn encode_event_data(raised: &RaisedEvent, at: Timestamp) -> Result<V
 
 fn format_rfc3339(at: Timestamp) -> Result<String> {
     if at.as_millis() > postrider_core::limits::MAX_NOT_BEFORE_MS {
-        return Err(Error::permanent("the clock shows a year after 9999; correct it"));
+        return Err(Error::permanent("the clock shows a year after 9999").with_remedy("correct it"));
     }
     Ok(at.to_string())
 }

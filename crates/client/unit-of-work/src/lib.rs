@@ -6,7 +6,6 @@
 extern crate self as postrider_unit_of_work;
 
 mod changes;
-mod compat;
 mod domain_event;
 mod entity;
 mod envelope;
@@ -15,7 +14,6 @@ mod repository;
 mod unit_of_work;
 
 pub use changes::{Changes, Removal};
-pub use compat::*;
 pub use domain_event::{DomainEvent, EVENT_VERSION, EventOf, ToJson};
 pub use entity::{Entity, PendingEvent, PendingEvents};
 pub use envelope::{DOMAIN_EVENT, Envelope};

@@ -144,8 +144,9 @@ impl<S: DocumentStore + ?Sized> UnitOfWork<S> {
         if !self.store.can_delay_events() && plan.as_ref().is_some_and(|plan| has_time(&plan.batch))
         {
             return Err(CommitError::Invalid(Error::unsupported(
-                "an event was raised for later, but this store has no events for later; save the \
-                 time in a document and raise the event when it is due, see docs/later.md",
+                "an event was raised for later, but this store has no events for later",
+            ).with_remedy(
+                "save the time in a document and raise the event when it is due, see docs/later.md",
             )));
         }
         let (documents, events) = match plan {
@@ -174,9 +175,8 @@ impl<S: DocumentStore + ?Sized> UnitOfWork<S> {
             self.changes.end_handlers(raised.tag.id);
         }
         Err(CommitError::Invalid(Error::permanent(format!(
-            "event handlers have processed {MAX_HANDLED_EVENTS} events and keep raising new ones; \
-             check them for a loop"
-        ))))
+            "event handlers have processed {MAX_HANDLED_EVENTS} events and keep raising new ones"
+        )).with_remedy("check them for a loop")))
     }
 }
 

@@ -5,7 +5,8 @@
 use async_trait::async_trait;
 use deadpool::managed::{Manager, Object, Pool};
 
-use crate::{AsyncPool, AsyncTransaction, BoxError, Control};
+use crate::BoxError;
+use crate::adapter::{AsyncPool, AsyncTransaction, Control};
 
 /// Closes its connection when it is dropped, because deadpool would not roll back.
 pub struct Guard<M: Manager>(Option<Object<M>>);

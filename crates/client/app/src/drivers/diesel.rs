@@ -13,9 +13,10 @@ use diesel::serialize::ToSql;
 use diesel::sql_types::{Binary, Text, Untyped};
 use diesel::{QueryResult, QueryableByName};
 
+use crate::adapter::{Control, Dialect, Transaction, Value};
 use crate::error::nesting_error;
 use crate::transaction::Rows;
-use crate::{BoxError, Control, Dialect, Error, Transaction, Value};
+use crate::{BoxError, Error};
 
 /// The `Driver` of Diesel's connections.
 pub struct Diesel;

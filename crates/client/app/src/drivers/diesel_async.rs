@@ -9,9 +9,10 @@ use diesel_async::pooled_connection::AsyncDieselConnectionManager as Connector;
 use diesel_async::{AsyncConnection, RunQueryDsl, TransactionManager};
 
 use super::diesel::{Backend, Diesel, Query, Row, count_levels};
+use crate::BoxError;
+use crate::adapter::{AsyncTransaction, Control, Dialect, Value};
 use crate::error::nesting_error;
 use crate::transaction::Rows;
-use crate::{AsyncTransaction, BoxError, Control, Dialect, Value};
 
 #[async_trait]
 impl<C, DB: Backend> AsyncTransaction<Diesel> for &mut C
@@ -67,7 +68,7 @@ fn erase<'a, T>(
 /// diesel-async tells bb8 to close a connection that comes back with an open transaction.
 #[cfg(feature = "diesel-async-bb8")]
 #[async_trait]
-impl<C> crate::AsyncPool<Diesel> for bb8::Pool<Connector<C>>
+impl<C> crate::adapter::AsyncPool<Diesel> for bb8::Pool<Connector<C>>
 where
     C: Send + 'static,
     Connector<C>: bb8::ManageConnection<Connection = C, Error: std::error::Error + Sync>,

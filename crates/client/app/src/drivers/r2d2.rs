@@ -2,7 +2,8 @@
 
 use std::ops::DerefMut;
 
-use crate::{BoxError, Pool};
+use crate::BoxError;
+use crate::adapter::Pool;
 
 impl<M: r2d2::ManageConnection> Pool for r2d2::Pool<M> {
     type Connection = M::Connection;

@@ -2,8 +2,8 @@
 
 use rusqlite::{Connection, Savepoint, ToSql};
 
+use crate::adapter::{Dialect, Transaction, Value};
 use crate::transaction::Rows;
-use crate::{Dialect, Transaction, Value};
 
 fn query(connection: &Connection, sql: &str, values: &[Value<'_>]) -> Rows {
     let values = Vec::from_iter(values.iter().map(|value| match value {

@@ -8,8 +8,9 @@ use sea_orm::{
     TransactionTrait,
 };
 
+use crate::BoxError;
+use crate::adapter::{AsyncPool, AsyncTransaction, Dialect, Value};
 use crate::transaction::Rows;
-use crate::{AsyncPool, AsyncTransaction, BoxError, Dialect, Value};
 
 /// SeaORM shows its pool only with a database's feature. This is the default of sqlx beneath it.
 const USUAL_POOL_SIZE: usize = 10;

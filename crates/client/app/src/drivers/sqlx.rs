@@ -1,6 +1,6 @@
 //! The adapter for sqlx. Its two versions differ only in how a query takes its text and arguments.
 
-use crate::Dialect;
+use crate::adapter::Dialect;
 
 /// How far the inbox's transaction has come.
 #[derive(Clone, Copy)]
@@ -35,8 +35,9 @@ macro_rules! adapt {
         use $sqlx::types::Type;
 
         use super::Stage;
+        use crate::BoxError;
+        use crate::adapter::{AsyncPool, AsyncTransaction, Dialect, Value};
         use crate::transaction::Rows;
-        use crate::{AsyncPool, AsyncTransaction, BoxError, Dialect, Value};
 
         /// The `Driver` of this version's connections.
         pub struct Sqlx;

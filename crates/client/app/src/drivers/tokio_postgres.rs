@@ -6,8 +6,8 @@ use async_trait::async_trait;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Transaction};
 
+use crate::adapter::{AsyncTransaction, Dialect, Value};
 use crate::transaction::Rows;
-use crate::{AsyncTransaction, Dialect, Value};
 
 /// The `Driver` of types that dereference to a transaction.
 pub struct WrappedTransaction;

@@ -7,10 +7,11 @@ use async_trait::async_trait;
 use send_wrapper::SendWrapper;
 
 use super::worker::{Done, HAS_BEGUN, Running, Worker};
+use crate::adapter::{Control, Pool, Transaction};
 use crate::blocking::{Blocking, block_on};
 use crate::session::Session;
 use crate::statements::Names;
-use crate::{BoxError, Control, Inbox, Outcome, Pool, Received, Result, Transaction};
+use crate::{BoxError, Inbox, Outcome, Received, Result};
 
 impl<P> Inbox<P> {
     /// The same as [`handle_once`](Self::handle_once), for a blocking driver.

@@ -3,7 +3,7 @@
 //! Invariant: a cursor moves only from the value that its reader has seen.
 
 use crate::Result;
-use crate::Value::Text;
+use crate::adapter::Value::Text;
 use crate::session::Session;
 use crate::statements::{READ_CURSOR, SAVE_CURSOR};
 
@@ -23,7 +23,7 @@ impl CursorStep {
     pub(super) async fn lock(&mut self, session: &mut Session<'_>) -> Result<bool> {
         // A retry looks first, since under REPEATABLE READ it would lose to a busy reader again.
         // SQLite's transaction could then not wait for the write lock.
-        let must_look = self.is_retry && session.dialect != crate::Dialect::Sqlite;
+        let must_look = self.is_retry && session.dialect != crate::adapter::Dialect::Sqlite;
         self.is_retry = true;
         let has_moved =
             must_look && session.run(&READ_CURSOR, &[Text(&self.name)]).await? != self.before;

@@ -22,8 +22,9 @@ use postrider_core::InboxOptions;
 
 use self::delivery::Delivery;
 use self::worker::{AsyncWorker, Worker};
+use crate::adapter::AsyncPool;
 use crate::statements::Names;
-use crate::{AsyncPool, BoxError, Error, Received, Result};
+use crate::{BoxError, Error, Received, Result};
 
 /// Remembers which events a consumer has handled, in the consumer's own database.
 ///
@@ -125,7 +126,7 @@ where
 }
 
 impl<P> Inbox<P> {
-    /// Returns the inbox of a consumer, whose name you choose. It takes a [`Pool`](crate::Pool)
+    /// Returns the inbox of a consumer, whose name you choose. It takes a [`Pool`](crate::adapter::Pool)
     /// or an [`AsyncPool`].
     pub fn new(pool: P, consumer: impl Into<String>) -> Self {
         let options = Options {

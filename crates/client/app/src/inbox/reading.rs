@@ -7,10 +7,11 @@ use postrider_core::store::marks::name_row;
 use super::cursor::CursorStep;
 use super::delivery::{Delivery, Tries};
 use super::worker::AsyncWorker;
-use crate::Value::Text;
+use crate::adapter::Value::Text;
+use crate::adapter::{AsyncPool, Handler};
 use crate::feed::Reader;
 use crate::statements::{READ_CURSOR, SAVE_CURSOR};
-use crate::{AsyncPool, BoxError, Feed, Handler, Inbox, Received, Result};
+use crate::{BoxError, Feed, Inbox, Received, Result};
 
 impl<P> Inbox<P> {
     /// Handles each event of the HTTP feed once, from the saved cursor on. To stop, drop the call.

@@ -3,7 +3,7 @@
 use postrider_core::store::marks::{InboxRows, MARK_ID, Mark, RowChange};
 
 use crate::EventId;
-use crate::Value::Text;
+use crate::adapter::Value::Text;
 use crate::session::Session;
 use crate::statements::{ADD_MARK, DISABLE_SEQ_SCAN, FIRST_TIME, REMOVE_MARK, REMOVE_MARK_AT};
 

@@ -7,9 +7,10 @@ use std::pin::Pin;
 
 use async_trait::async_trait;
 
+use crate::adapter::{AsyncPool, Handler};
 use crate::session::Session;
 use crate::statements::Names;
-use crate::{AsyncPool, BoxError, Handler, Received, Result};
+use crate::{BoxError, Received, Result};
 
 pub(super) const HAS_BEGUN: &str = "the inbox begins a transaction before it uses one";
 

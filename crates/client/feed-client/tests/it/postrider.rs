@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use postrider_app::Outbox;
 use postrider_core::{
     ContentType, ErrorKind, EventType, Key, NewEvent, PollInterval, Retention, RetentionPolicy,
     Topic,
@@ -40,8 +41,7 @@ async fn append(store: &SqliteStore, numbers: Range<u64>) {
         event.payload(ContentType::new("application/json").unwrap(), n.to_string()).build().unwrap()
     };
     let events: Vec<_> = numbers.map(build).collect();
-    let outbox = store.outbox();
-    store.transaction(move |tx| outbox.append(tx, &events)).await.unwrap();
+    store.transaction(move |tx| Outbox::new().append_blocking(tx, &events)).await.unwrap();
 }
 
 async fn prune(store: &SqliteStore) {
