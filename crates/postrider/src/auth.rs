@@ -3,5 +3,4 @@
 //! Pass an [`AuthConfig`] as the `login` of a store or sink. A [`Credential`] gives the same tokens
 //! to your own connections.
 
-#[doc(inline)]
 pub use postrider_transport::{AccessToken, Audience, AuthConfig, AuthMethod, Credential};

@@ -50,6 +50,8 @@
 //! - Every [`Error`] has an [`ErrorKind`], which says whether a retry can help.
 //! - To deliver somewhere else, implement [`adapter::Sink`].
 //! - The crate's `examples` folder has a complete program for each store.
+//! - Only this crate, `postrider-app` and `postrider-conformance` are public. Any release may
+//!   change the other `postrider-…` crates.
 //!
 //! # Features
 //!
@@ -57,8 +59,7 @@
 //! Do so, too, if you use another version of `libsqlite3-sys`: Cargo allows only one in a program.
 //! TLS always needs a C compiler, for `aws-lc`.
 //!
-//! The [features of `postrider-app`](app#features), such as `sea-orm`, work on this crate too. Here
-//! `sqlx` also turns on `sqlite`, so name `postgres-sqlx` or `mysql-sqlx` for those databases.
+//! The [features of `postrider-app`](app#features), such as `sqlx`, work on this crate too.
 //!
 //! | feature | default | gives |
 //! |---|---|---|
@@ -80,10 +81,12 @@
 //! | `relay` | yes | [`relay`]: the relay and subscriptions |
 //! | `host` | no | [`host`]: runs routes from configuration files, with controls and reload |
 //! | `console` | no | [`console`]: a route's console, as routes of your axum service |
-//! | `doctor` | no | [`doctor`]: the checks of `postrider doctor` and `postrider probe` |
+//! | `doctor` | no | [`doctor`]: the checks of `postrider doctor` |
 //! | `telemetry` | no | [`telemetry`]: the binary's logs and its recorder of metrics |
 //! | `otlp` | no | the same with export by OpenTelemetry's protocol |
 //! | `serve` | no | [`serve`]: the feed over HTTP, as routes of your axum service |
+//! | `http` | no | [`http`]: a server for your axum service, with limits and origin checks |
+//! | `toml` | no | [`settings`]: reads the settings of a store or sink from TOML |
 //! | `feed-client` | no | [`feed_client`]: reads a feed over HTTP, with a durable cursor |
 //! | `jsonl` | yes | [`sinks::jsonl`]: events as JSON lines |
 //! | `webhook` | no | [`sinks::webhook`](sinks): events as signed HTTP requests |
@@ -104,64 +107,51 @@ extern crate self as postrider;
 pub mod adapter;
 #[cfg(any(feature = "auth-aws", feature = "auth-entra", feature = "auth-oauth"))]
 pub mod auth;
-mod compat;
+#[cfg(feature = "console")]
+pub mod console;
+#[cfg(feature = "cosmos")]
+pub mod cosmos;
+#[cfg(feature = "doctor")]
+pub mod doctor;
+#[cfg(feature = "feed-client")]
+pub mod feed_client;
 #[cfg(feature = "host")]
 pub mod host;
+#[cfg(feature = "http")]
+pub mod http;
+#[cfg(feature = "mysql")]
+pub mod mysql;
 #[cfg(feature = "postgres")]
 pub mod postgres;
+#[cfg(feature = "postgres-changes")]
+pub mod postgres_changes;
+#[cfg(feature = "postgres-wal")]
+pub mod postgres_wal;
 #[cfg(feature = "relay")]
 pub mod relay;
 #[cfg(feature = "serve")]
 pub mod serve;
+#[cfg(feature = "toml")]
+pub mod settings;
 pub mod sinks;
+#[cfg(feature = "sqlite")]
+pub mod sqlite;
+#[cfg(feature = "sqlserver")]
+pub mod sqlserver;
+#[cfg(feature = "telemetry")]
+pub mod telemetry;
+pub mod unit_of_work;
 
-#[doc(hidden)]
-pub use compat::*;
 #[doc(inline)]
 pub use postrider_app as app;
-#[cfg(feature = "console")]
-#[doc(inline)]
-pub use postrider_console as console;
-#[doc(inline)]
 pub use postrider_core::{
     Clock, Code, ConsumerName, ContentType, DocumentError, DocumentStore, ETag, EntraCredential,
     Error, ErrorKind, Event, EventId, EventType, GroupName, Handled, Headers, InboxOptions, Key,
     Level, NewEvent, NewEventBuilder, Notice, OnDuplicate, PartitionId, Position, Received, Record,
     Result, SchemaOnOpen, Secret, TRACEPARENT, TRACESTATE, Timestamp, Topic, TraceContext,
-    Unroutable, codes, limits,
+    Unroutable,
 };
-#[cfg(feature = "doctor")]
-#[doc(inline)]
-pub use postrider_doctor as doctor;
-#[cfg(feature = "feed-client")]
-#[doc(inline)]
-pub use postrider_feed_client as feed_client;
-#[doc(inline)]
 pub use postrider_macros::{DomainEvent, Entity};
-#[cfg(feature = "postgres-changes")]
-#[doc(inline)]
-pub use postrider_source_postgres_changes as postgres_changes;
-#[cfg(feature = "postgres-wal")]
-#[doc(inline)]
-pub use postrider_source_postgres_wal as postgres_wal;
-#[cfg(feature = "cosmos")]
-#[doc(inline)]
-pub use postrider_store_cosmos as cosmos;
-#[cfg(feature = "mysql")]
-#[doc(inline)]
-pub use postrider_store_mysql as mysql;
-#[cfg(feature = "sqlite")]
-#[doc(inline)]
-pub use postrider_store_sqlite as sqlite;
-#[cfg(feature = "sqlserver")]
-#[doc(inline)]
-pub use postrider_store_sqlserver as sqlserver;
-#[cfg(feature = "telemetry")]
-#[doc(inline)]
-pub use postrider_telemetry as telemetry;
-#[doc(inline)]
-pub use postrider_unit_of_work as unit_of_work;
-#[doc(inline)]
 pub use postrider_unit_of_work::{
     CommitError, DomainEvent, Entity, EntityRead, EventOf, PendingEvents, Removal, Repository,
     UnitOfWork,

@@ -7,10 +7,15 @@ use std::sync::Arc;
 pub use postrider_core::{
     EventField, EventFilter, OnFailure, Pattern, RelayId, RetentionPolicy, RetryPolicy, StartFrom,
 };
-pub use postrider_relay::*;
+use postrider_core::{FeedSource, PollInterval};
+pub use postrider_relay::{
+    Delivery, Fault, Keeper, OnceReport, RateLimit, RecentFailure, Relay, RelayBuilder,
+    RelayOptions, RelayStatus, Remaining, Retain, SinkOptions, SinkSnapshot, SinkState, Snapshot,
+    Subscription, SubscriptionOptions, SystemClock,
+};
 pub use tokio_util::sync::CancellationToken;
 
-use crate::adapter::{Feed, FeedSource, PollInterval, RelayStore, Sink, Source};
+use crate::adapter::{Feed, RelayStore, Sink, Source};
 use crate::{ConsumerName, GroupName, Result};
 
 /// The group of relays that are embedded in an application.
@@ -65,19 +70,9 @@ impl EmbeddedRelay {
         Ok(Self { builder: self.builder.sink(options, Arc::new(sink)) })
     }
 
-    /// Adds a sink with options.
+    /// Adds a sink with options, such as a filter or a rate.
     pub fn sink_with(self, options: SinkOptions, sink: Arc<dyn Sink>) -> Self {
         Self { builder: self.builder.sink(options, sink) }
-    }
-
-    /// Adds a sink with options, a filter and a rate.
-    pub fn sink_with_rules(
-        self,
-        options: SinkOptions,
-        rules: SinkRules,
-        sink: Arc<dyn Sink>,
-    ) -> Self {
-        Self { builder: self.builder.sink_with_rules(options, rules, sink) }
     }
 
     /// Builds the relay, so that you can read its status or stop it with a token.

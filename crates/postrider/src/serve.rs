@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use postrider_core::PollInterval;
 pub use postrider_serve::{FeedServer, ReaderConfig, ServeConfig};
 
-use crate::adapter::{Feed, PollInterval, RelayStore};
+use crate::adapter::{Feed, RelayStore};
 use crate::{Result, SystemClock};
 
 /// Opens a server for the feed of `store`.

@@ -2,27 +2,72 @@
 //!
 //! Invariant: every sink waits for the receiver's own confirmation.
 
+/// Events as messages of Amazon SQS and SNS.
 #[cfg(any(feature = "sns", feature = "sqs"))]
-#[doc(inline)]
-pub use postrider_sink_aws as aws;
+pub mod aws {
+    pub use postrider_sink_aws::{
+        AwsConfig, AwsSink, Encoding, MessageConfig, Names, SnsConfig, SqsConfig,
+    };
+    pub use postrider_transport::TlsConfig;
+}
+
+/// Events as JSON lines.
 #[cfg(feature = "jsonl")]
-#[doc(inline)]
-pub use postrider_sink_jsonl as jsonl;
+pub mod jsonl {
+    pub use postrider_sink_jsonl::{JsonLines, JsonlConfig};
+}
+
+/// Events as records of Apache Kafka, or of a broker that speaks its protocol.
 #[cfg(feature = "kafka")]
-#[doc(inline)]
-pub use postrider_sink_kafka as kafka;
+pub mod kafka {
+    pub use postrider_sink_kafka::{
+        AuthConfig, AuthMethod, Encoding, Kafka, KafkaConfig, MessageConfig, Names, RecordTime,
+        RegistryConfig, Sasl, Subjects, TlsConfig,
+    };
+}
+
+/// Events as messages of NATS JetStream.
 #[cfg(feature = "nats")]
-#[doc(inline)]
-pub use postrider_sink_nats as nats;
+pub mod nats {
+    pub use postrider_sink_nats::{Encoding, MessageConfig, Names, Nats, NatsConfig, TlsConfig};
+}
+
+/// Events as messages of a RabbitMQ exchange or stream.
 #[cfg(feature = "rabbitmq")]
-#[doc(inline)]
-pub use postrider_sink_rabbitmq as rabbitmq;
+pub mod rabbitmq {
+    pub use postrider_sink_rabbitmq::{
+        Encoding, ExchangeType, MessageConfig, Names, QueueType, RabbitMq, RabbitMqConfig,
+        RabbitMqStream, RabbitMqStreamConfig, TlsConfig, Unbound,
+    };
+}
+
+/// Events as entries of Redis streams.
 #[cfg(feature = "redis")]
-#[doc(inline)]
-pub use postrider_sink_redis as redis;
+pub mod redis {
+    pub use postrider_sink_redis::{
+        AuthConfig, AuthMethod, Encoding, MessageConfig, Names, Redis, RedisConfig, TlsConfig,
+    };
+}
+
+/// Events as messages of Azure Service Bus.
 #[cfg(feature = "servicebus")]
-#[doc(inline)]
-pub use postrider_sink_servicebus as servicebus;
+pub mod servicebus {
+    pub use postrider_sink_servicebus::{
+        Auth, Encoding, LongKeys, MessageConfig, Names, ServiceBus, ServiceBusConfig, TlsConfig,
+        Transport,
+    };
+}
+
+/// Events as signed HTTP requests (Standard Webhooks).
 #[cfg(feature = "webhook")]
-#[doc(inline)]
-pub use postrider_sink_webhook as webhook;
+pub mod webhook {
+    pub use postrider_sink_webhook::{
+        AuthConfig, AuthMethod, Encoding, Names, SIGNATURE_HEADER, TIMESTAMP_HEADER, TlsConfig,
+        WEBHOOK_ID_HEADER, Webhook, WebhookConfig,
+    };
+
+    /// Checks a request's signature, for a receiver.
+    pub mod verify {
+        pub use postrider_sink_webhook::verify::{SignedRequest, Verifier, VerifyError};
+    }
+}

@@ -1,7 +1,6 @@
 //! A contacts service whose events are delivered by Postrider: what a user of the crate writes.
 //!
-//! Invariant: for its outbox this crate names only the facade `postrider`. `postrider-http` is
-//! just its web server; any other would do.
+//! Invariant: of Postrider's crates, this one names only `postrider` and `postrider-app`.
 
 mod api;
 mod compose;

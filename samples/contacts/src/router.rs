@@ -5,7 +5,7 @@
 use axum::Router;
 use axum::extract::FromRef;
 use axum::middleware::from_fn;
-use postrider_http::ServerOptions;
+use postrider::http::ServerOptions;
 use tokio::net::TcpListener;
 
 use crate::config::Preconditions;
@@ -49,7 +49,7 @@ impl Service {
             stop.await;
             draining.cancel();
         };
-        let serving = postrider_http::serve(listener, self.router(), options, draining.clone());
+        let serving = postrider::http::serve(listener, self.router(), options, draining.clone());
         tokio::join!(wait, serving);
     }
 }

@@ -10,6 +10,7 @@ use postrider::serve::{self, ReaderConfig, ServeConfig};
 use postrider::sqlite::rusqlite::Connection;
 use postrider::sqlite::{SqliteConfig, SqliteStore};
 use postrider::{ContentType, EventType, Key, NewEvent, Topic};
+use postrider_app::Outbox;
 
 use crate::examples::example_command;
 
@@ -33,8 +34,7 @@ async fn append(store: &SqliteStore, numbers: Range<u32>) {
         event.payload(ContentType::new("text/plain").unwrap(), n.to_string()).build().unwrap()
     };
     let events: Vec<_> = numbers.map(build).collect();
-    let outbox = store.outbox();
-    store.transaction(move |tx| outbox.append(tx, &events)).await.unwrap();
+    store.transaction(move |tx| Outbox::new().append_blocking(tx, &events)).await.unwrap();
 }
 
 /// Returns the booked numbers, by key and then in the order of booking.

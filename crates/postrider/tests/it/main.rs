@@ -8,7 +8,6 @@ mod examples;
 mod features;
 #[cfg(all(feature = "feed-client", feature = "serve"))]
 mod feed_reader;
-mod former_names;
 mod hello;
 #[cfg(feature = "postgres")]
 mod on_postgres;

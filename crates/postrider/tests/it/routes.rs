@@ -4,10 +4,11 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use postrider::host::config::{Requirement, from_text};
-use postrider::host::{KINDS, Route, RouteOptions, run_routes};
+use postrider::host::{KINDS, Route, run_routes};
 use postrider::relay::CancellationToken;
 use postrider::sqlite::rusqlite::Connection;
+use postrider_host::RouteOptions;
+use postrider_host::config::{Requirement, from_text};
 use reqwest::blocking::{Client, RequestBuilder};
 use tempfile::TempDir;
 

@@ -24,14 +24,3 @@ pub(crate) fn list_forms(kind: &str) -> &'static [AddressForm] {
         _ => &[],
     }
 }
-
-/// Returns the name in traces of a released kind, if it differs from the kind's own. A program can
-/// use such a sink's crate without this table's feature.
-pub(crate) fn find_messaging_system(kind: &str) -> Option<&'static str> {
-    match kind {
-        "rabbitmq-stream" => Some("rabbitmq"),
-        "sqs" => Some("aws_sqs"),
-        "sns" => Some("aws.sns"),
-        _ => None,
-    }
-}

@@ -1,7 +1,6 @@
 //! The only place that names the stores and sinks: a table with one row for each kind.
 //!
-//! **This crate is internal.** Depend on `postrider` or `postrider-app` instead. What earlier
-//! releases offered here keeps working, but new hidden items may change in any release.
+//! **This crate is internal.** Depend on `postrider` or `postrider-app` instead.
 //!
 //! Invariant: a kind that is not in this build keeps its row, so an error can name its feature.
 
@@ -14,7 +13,7 @@ macro_rules! rows {
     ($($name:literal if $feature:literal => $adapter:path,)*) => {
         &[$(Kind {
             name: $name,
-            feature: $feature,
+            feature: name_public_feature($feature),
             #[cfg(feature = $feature)]
             adapter: Some(&$adapter),
             #[cfg(not(feature = $feature))]
@@ -23,13 +22,27 @@ macro_rules! rows {
     };
 }
 
+/// Returns the feature that a user turns on to get a feature of this crate.
+///
+/// The binary's `postgres` gives all three sources of PostgreSQL. The library's gives only the
+/// feed, and the library has a further feature for each source that reads the log.
+const fn name_public_feature(own: &'static str) -> &'static str {
+    let has_only_some = cfg!(all(feature = "postgres-feed", not(feature = "postgres")));
+    match own.as_bytes() {
+        b"postgres-feed" => "postgres",
+        b"postgres-changes" | b"postgres-wal" if !has_only_some => "postgres",
+        _ => own,
+    }
+}
+
 /// Postrider's own kinds. A kind has an adapter only if its cargo feature is on.
 pub static KINDS: Kinds = Kinds {
     sources: rows! {
         "sqlite" if "sqlite" => postrider_store_sqlite::kind::SqliteKind,
-        "postgres-feed" if "postgres" => postrider_store_postgres::kind::FeedKind,
-        "postgres-wal" if "postgres" => postrider_source_postgres_wal::kind::WalKind,
-        "postgres-changes" if "postgres" => postrider_source_postgres_changes::kind::ChangesKind,
+        "postgres-feed" if "postgres-feed" => postrider_store_postgres::kind::FeedKind,
+        "postgres-wal" if "postgres-wal" => postrider_source_postgres_wal::kind::WalKind,
+        "postgres-changes" if "postgres-changes" =>
+            postrider_source_postgres_changes::kind::ChangesKind,
         "sqlserver" if "sqlserver" => postrider_store_sqlserver::kind::SqlServerKind,
         "cosmos" if "cosmos" => postrider_store_cosmos::kind::CosmosKind,
         "mysql" if "mysql" => postrider_store_mysql::kind::MySqlKind,
@@ -53,13 +66,12 @@ pub const FILE_KIND: &str = "sqlite";
 
 /// Returns the profile of a kind of sink, if this build has its adapter.
 pub fn find_sink_profile(name: &str) -> Option<SinkProfile> {
-    KINDS.sinks.iter().find(|kind| kind.name == name)?.adapter?.profile()
+    Some(KINDS.sinks.iter().find(|kind| kind.name == name)?.adapter?.profile())
 }
 
-/// Returns a kind's `messaging.system` in traces. A program's own kind keeps its name.
+/// Returns a kind's `messaging.system` in traces.
 pub fn name_messaging_system(kind: &str) -> &str {
-    let declared = find_sink_profile(kind).map(|profile| profile.messaging_system);
-    declared.or_else(|| absent::find_messaging_system(kind)).unwrap_or(kind)
+    find_sink_profile(kind).map_or(kind, |profile| profile.messaging_system)
 }
 
 /// Returns each form of a sink's address with its kind, also for the kinds that this build lacks.
@@ -78,19 +90,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_sink_declares_its_profile_and_is_recognised_without_its_adapter() {
+    fn every_sink_is_recognised_without_its_adapter() {
         for Kind { name, adapter, .. } in KINDS.sinks {
             let copy = absent::list_forms(name);
             assert!(!copy.is_empty(), "{name} has no row in absent.rs");
             let Some(adapter) = adapter else { continue };
-            let Some(profile) = adapter.profile() else { panic!("{name} declares no profile") };
+            let profile = adapter.profile();
             assert_eq!(profile.address_forms, copy, "{name} differs from its row in absent.rs");
             let has_key = adapter.keys().iter().any(|key| key.name == profile.address_key);
             assert!(has_key, "{name} has no setting {}", profile.address_key);
             assert!(!profile.messaging_system.is_empty(), "{name} has no name for the traces");
-            if let Some(copy) = absent::find_messaging_system(name) {
-                assert_eq!(profile.messaging_system, copy, "{name} differs from absent.rs");
-            }
         }
     }
 }
