@@ -11,7 +11,7 @@ use postrider_core::{
     ConsumerName, EventField, EventFilter, Feed, FeedSource, GroupName, PollInterval, RelayId,
     RelayStore,
 };
-use postrider_relay::{Relay, RelayOptions, SinkOptions, SinkRules};
+use postrider_relay::{Relay, RelayOptions, SinkOptions};
 use postrider_sink_memory::MemorySink;
 use postrider_store_mysql::{MySqlConfig, MySqlStore};
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
@@ -63,9 +63,8 @@ where
     let filter = args.keys.as_deref().map(to_filter).unwrap_or_default();
     let source = Arc::new(FeedSource::new(Arc::clone(&store), clock(), PollInterval::default()));
     let options = RelayOptions::new(GroupName::new(&*name)?, RelayId::new(&*name)?);
-    let builder = Relay::builder(source, store, options).sink_with_rules(
-        SinkOptions::new(ConsumerName::new(&*name)?),
-        SinkRules::default().filter(filter),
+    let builder = Relay::builder(source, store, options).sink(
+        SinkOptions::new(ConsumerName::new(&*name)?).filter(filter),
         Arc::new(MemorySink::counting(clock())),
     );
     Ok(builder.build()?)

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
+use postrider_app::Outbox;
 use postrider_core::{
     Clock, ConsumerName, ContentType, EventType, Feed, FeedSource, GroupName, Key, NewEvent,
     NewEventBuilder, PollInterval, RelayId, RelayStore, Sink, Source, Topic,
@@ -80,8 +81,7 @@ pub(crate) fn create_sqlite_backlog(path: &Path, events: u64, keys: u64) -> Resu
     while at < events {
         let to = (at + 10_000).min(events);
         let tx = connection.transaction_with_behavior(rusqlite::TransactionBehavior::Immediate)?;
-        postrider_store_sqlite::Outbox::default()
-            .append(&tx, &factory.build_events(at, to, keys)?)?;
+        Outbox::new().append_blocking(&tx, &factory.build_events(at, to, keys)?)?;
         tx.commit()?;
         at = to;
     }

@@ -6,9 +6,10 @@
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
+use postrider_app::Outbox;
 use postrider_core::{LaterEvents, Timestamp};
 use postrider_servers::{mysql as mysql_server, postgres};
-use postrider_store_sqlite::{Outbox, SqliteConfig, SqliteStore};
+use postrider_store_sqlite::{SqliteConfig, SqliteStore};
 
 use crate::figure::{Goal, Report, Samples};
 use crate::fixtures::{
@@ -56,7 +57,7 @@ impl Bench {
         for n in 0..self.waiting {
             let event = factory.start_event(&format!("key-{}", n % 10_000))?;
             let event = event.not_before(Timestamp::from_millis(DUE_MS + n)).build()?;
-            Outbox::default().append(&tx, &[event])?;
+            Outbox::new().append_blocking(&tx, &[event])?;
         }
         tx.commit()?;
         drop(connection);

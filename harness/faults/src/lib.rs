@@ -25,6 +25,7 @@ pub mod field;
 pub mod figure;
 pub mod fixture;
 mod fleet;
+mod mysql_adapter;
 mod mysql_cluster;
 pub mod namespace;
 pub mod ordinary;

@@ -11,10 +11,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use postrider_app::Outbox;
 use postrider_core::{ContentType, EventType, Key, NewEvent, Topic};
 use postrider_servers::wait::Wait;
 use postrider_store_sqlite::rusqlite::{Connection, OpenFlags, TransactionBehavior};
-use postrider_store_sqlite::{Outbox, SqliteConfig, SqliteStore};
+use postrider_store_sqlite::{SqliteConfig, SqliteStore};
 use tempfile::TempDir;
 
 use crate::broker::Broker;
@@ -217,7 +218,7 @@ impl Backlog {
                 })
                 .collect::<Result<_>>()?;
             let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-            Outbox::default().append(&tx, &batch).context("append a backlog")?;
+            Outbox::new().append_blocking(&tx, &batch).context("append a backlog")?;
             tx.commit().context("append a backlog")?;
             at = to;
         }

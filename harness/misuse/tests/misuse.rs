@@ -1,7 +1,7 @@
 //! Mistakes that must not compile, with messages that name the remedy.
 //!
-//! The programs in `tests/misuse` name only the facade, as users do. They have a crate of their
-//! own, so that they are always compiled with the same features.
+//! The programs in `tests/misuse` name the facade, as users do, unless the mistake is possible only
+//! inside Postrider. They have a crate of their own, so that their features are always the same.
 //!
 //! Invariant: each program fails for the one reason that its file's name gives.
 

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use postrider_app::Outbox;
 use postrider_core::{EventId, NewEvent};
 use postrider_servers::{mysql, postgres};
 use postrider_store_mysql::mysql_async::prelude::Queryable;
@@ -201,14 +202,14 @@ impl Connection {
             }
             Self::MySql(session) => {
                 let mut tx = session.start_transaction(TxOpts::default()).await?;
-                let ids = postrider_store_mysql::Outbox::default().append(&mut tx, &events).await?;
+                let ids = Outbox::new().append(&mut tx, &events).await?;
                 tx.commit().await?;
                 Ok(ids)
             }
             Self::Sqlite(session) => {
                 run_blocking(session, move |session| {
                     let tx = session.transaction_with_behavior(Immediate)?;
-                    let ids = postrider_store_sqlite::Outbox::default().append(&tx, &events)?;
+                    let ids = Outbox::new().append_blocking(&tx, &events)?;
                     tx.commit()?;
                     Ok(ids)
                 })

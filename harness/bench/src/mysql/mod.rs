@@ -1,5 +1,6 @@
 //! The figures of `cargo xtask bench mysql`. Each has a fresh database on one server.
 
+mod adapter;
 mod appends;
 mod drain;
 mod paced;

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
+use postrider_app::Outbox;
 use postrider_servers::mysql::{Database, Server};
-use postrider_store_mysql::Outbox;
 use postrider_store_mysql::mysql_async::prelude::Queryable;
 use postrider_store_mysql::mysql_async::{Conn, TxOpts};
 
@@ -54,7 +54,7 @@ async fn append(writers: &mut [Conn], length: Duration) -> Result<Vec<AppendedEv
             tokio::time::sleep_until(due.into()).await;
             let events = [factory.event(&format!("key-{}", n % 10_000))?];
             let mut tx = session.start_transaction(TxOpts::default()).await?;
-            let ids = Outbox::default().append(&mut tx, &events).await?;
+            let ids = Outbox::new().append(&mut tx, &events).await?;
             tx.commit().await?;
             let at = Instant::now();
             appended.extend(ids.into_iter().map(|id| AppendedEvent { id, due, at }));

@@ -4,9 +4,10 @@
 //! which costs the most.
 
 use anyhow::Result;
-use postrider_store_postgres::Outbox;
+use postrider_app::Outbox;
 use postrider_store_postgres::deadpool_postgres::Object;
 
+use super::adapter::Prepared;
 use super::packages;
 use crate::fixtures::{EventFactory, PAYLOAD_BYTES};
 
@@ -15,7 +16,7 @@ const EVENTS: usize = 100;
 /// How the events are written.
 #[derive(Clone, Copy)]
 pub(super) enum BatchMethod {
-    /// By `Outbox::append`.
+    /// By `postrider-app`, which sends the packages' statement.
     Rust,
     /// By a statement that takes an array for each column.
     Arrays(&'static str),
@@ -46,7 +47,7 @@ pub(super) async fn write_batch(
             let factory = EventFactory::new()?;
             let events =
                 keys.iter().map(|key| factory.event(key)).collect::<Result<Vec<_>, _>>()?;
-            Outbox::default().keep_prepared().append(&tx, &events).await?;
+            Outbox::new().append(Prepared(&tx), &events).await?;
         }
         BatchMethod::Arrays(sql) => {
             let [topics, types, content_types] = names.map(|name| vec![name; EVENTS]);

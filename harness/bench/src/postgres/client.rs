@@ -3,10 +3,11 @@
 //! Invariant: every way sends the same values as parameters, and only `Unprepared` is parsed again.
 
 use anyhow::Result;
-use postrider_store_postgres::Outbox;
+use postrider_app::Outbox;
 use postrider_store_postgres::deadpool_postgres::{Manager, Object, Pool};
 use postrider_store_postgres::tokio_postgres::NoTls;
 
+use super::adapter::Prepared;
 use crate::fixtures::{EventFactory, PAYLOAD_BYTES};
 
 pub(crate) const BUSINESS_TABLE: &str = "CREATE TABLE invoice (
@@ -25,9 +26,9 @@ pub(crate) enum WriteMethod {
     Bare,
     /// By the SQL function `append`.
     Function,
-    /// By `Outbox::append`, with `keep_prepared`.
+    /// By `postrider-app`, through a driver that keeps the statement prepared.
     Prepared,
-    /// By `Outbox::append` without it, as behind a pooler.
+    /// By `postrider-app` through `tokio-postgres`, which prepares nothing, as behind a pooler.
     Unprepared,
 }
 
@@ -54,7 +55,6 @@ impl WriteMethod {
 pub(crate) struct Writer {
     pub(crate) client: Object,
     method: WriteMethod,
-    outbox: Outbox,
     factory: EventFactory,
     note: String,
 }
@@ -62,15 +62,7 @@ pub(crate) struct Writer {
 impl Writer {
     pub(crate) async fn connect(url: &str, method: WriteMethod) -> Result<Self> {
         let client = Pool::builder(Manager::new(url.parse()?, NoTls)).build()?.get().await?;
-        let outbox = Outbox::default();
-        let outbox = if method == WriteMethod::Prepared { outbox.keep_prepared() } else { outbox };
-        Ok(Self {
-            client,
-            method,
-            outbox,
-            factory: EventFactory::new()?,
-            note: "x".repeat(PAYLOAD_BYTES),
-        })
+        Ok(Self { client, method, factory: EventFactory::new()?, note: "x".repeat(PAYLOAD_BYTES) })
     }
 
     /// Commits one transaction for this customer, who is the event's key.
@@ -83,8 +75,10 @@ impl Writer {
             let payload = self.note.as_bytes();
             tx.query(&statement, &[&key, &"orders", &"OrderPlaced", &payload, &"application/json"])
                 .await?;
+        } else if self.method == WriteMethod::Prepared {
+            Outbox::new().append(Prepared(&tx), &[self.factory.event(&key)?]).await?;
         } else {
-            self.outbox.append(&tx, &[self.factory.event(&key)?]).await?;
+            Outbox::new().append(&tx, &[self.factory.event(&key)?]).await?;
         }
         Ok(tx.commit().await?)
     }

@@ -101,12 +101,13 @@ async fn measure_packages(report: &mut Report, counter: &CallgrindServer) -> Res
 
 async fn measure_batches(report: &mut Report, counter: &CallgrindServer, goal: Goal) -> Result<()> {
     let plain = counter.count_batch(batch::PLAIN).await?;
-    for (method, name) in [(BatchMethod::Rust, "Rust"), (batch::APPEND_ALL, "SQL arrays")] {
-        let pair = (counter.count_batch(method).await?, plain);
-        let figure = format!("instructions: 100 events, {name}");
-        report.add_ratio(&figure, &[pair], UNIT, goal);
-    }
-    for (method, name) in [(BatchMethod::Package, "alike"), (BatchMethod::MixedPackage, "mixed")] {
+    let pair = (counter.count_batch(batch::APPEND_ALL).await?, plain);
+    report.add_ratio("instructions: 100 events, SQL arrays", &[pair], UNIT, goal);
+    for (method, name) in [
+        (BatchMethod::Package, "alike"),
+        (BatchMethod::MixedPackage, "mixed"),
+        (BatchMethod::Rust, "Rust"),
+    ] {
         let pair = (counter.count_batch(method).await?, plain);
         let figure = format!("instructions: package, 100 events, {name}");
         report.add_ratio(&figure, &[pair], UNIT, Goal::AtMost(2.0));

@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use postrider_app::Outbox;
 use postrider_conformance::sink::ReceivedMessage;
 use postrider_core::{ContentType, EventType, Key, NewEvent, Secret, Topic};
 use postrider_servers::postgres::{Options, Server, Version};
 use postrider_servers::wait::Wait;
 use postrider_sink_webhook::verify::Verifier;
-use postrider_store_sqlite::Outbox;
 use postrider_store_sqlite::rusqlite::{Connection, TransactionBehavior};
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -218,7 +218,8 @@ impl Deployment {
         Ok(messages)
     }
 
-    /// Uses the library. Appends in SQL take milliseconds each, and would outlast the leases.
+    /// The library prepares its statement once. That takes milliseconds, so unprepared appends
+    /// would outlast the leases.
     fn append_to_sqlite(&self, messages: &[ReceivedMessage]) -> Result<()> {
         let mut connection = self.open_sqlite()?;
         let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
@@ -230,7 +231,7 @@ impl Deployment {
                     .id(id)
                     .payload(ContentType::new(content_type)?, payload)
                     .build()?;
-            Outbox::default().append(&tx, &[event])?;
+            Outbox::new().append_blocking(&tx, &[event])?;
         }
         tx.commit().context("write to SQLite")
     }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
+use postrider_app::Outbox;
 use postrider_core::Clock;
 use postrider_relay::SystemClock;
 use postrider_store_mysql::mysql_async::prelude::Queryable;
@@ -108,15 +109,15 @@ impl Session {
 impl Driver {
     async fn run(&mut self, plan: &mut Transaction) -> Result<()> {
         let events = plan.drafts.iter().map(Draft::to_event).collect::<Result<Vec<_>>>()?;
+        let outbox = Outbox::new();
         let record = format!("INSERT INTO fault_commit VALUES ({})", plan.number);
         let stamp = |is_cancelled: bool| Some((is_cancelled, SystemClock.now()));
         match self {
             Self::Sqlite(connection) => {
-                let outbox = postrider_store_sqlite::Outbox::default();
                 let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-                outbox.append(&tx, &events)?;
+                outbox.append_blocking(&tx, &events)?;
                 if let Some(call) = &mut plan.cancellation {
-                    call.answer = stamp(outbox.cancel(&tx, call.id)?);
+                    call.answer = stamp(outbox.cancel_blocking(&tx, call.id)?);
                 }
                 tx.execute_batch(&record)?;
                 // SQLite's one lock also keeps the relays from their leases.
@@ -124,7 +125,6 @@ impl Driver {
                 if plan.rolls_back { tx.rollback()? } else { tx.commit()? }
             }
             Self::Postgres(client) => {
-                let outbox = postrider_store_postgres::Outbox::default();
                 let tx = client.transaction().await?;
                 outbox.append(&tx, &events).await?;
                 if let Some(call) = &mut plan.cancellation {
@@ -135,7 +135,6 @@ impl Driver {
                 if plan.rolls_back { tx.rollback().await? } else { tx.commit().await? }
             }
             Self::Mysql(connection) => {
-                let outbox = postrider_store_mysql::Outbox::default();
                 let mut tx = connection.start_transaction(TxOpts::default()).await?;
                 outbox.append(&mut tx, &events).await?;
                 if let Some(call) = &mut plan.cancellation {

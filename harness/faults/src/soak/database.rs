@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
+use postrider_app::Outbox;
 use postrider_core::NewEvent;
 use postrider_servers::wait::DEADLINE;
 use postrider_servers::{mysql, postgres};
@@ -140,17 +141,17 @@ impl Session {
         match self {
             Self::Sqlite(connection) => {
                 let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-                postrider_store_sqlite::Outbox::default().append(&tx, &events)?;
+                Outbox::new().append_blocking(&tx, &events)?;
                 if commits { tx.commit()? } else { tx.rollback()? }
             }
             Self::Postgres { client, .. } => {
                 let tx = client.transaction().await?;
-                postrider_store_postgres::Outbox::default().append(&tx, &events).await?;
+                Outbox::new().append(&tx, &events).await?;
                 if commits { tx.commit().await? } else { tx.rollback().await? }
             }
             Self::MySql(connection) => {
                 let mut tx = connection.start_transaction(TxOpts::default()).await?;
-                postrider_store_mysql::Outbox::default().append(&mut tx, &events).await?;
+                Outbox::new().append(&mut tx, &events).await?;
                 if commits { tx.commit().await? } else { tx.rollback().await? }
             }
         }

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use base64::prelude::{BASE64_STANDARD, Engine};
+use postrider_app::Outbox;
 use postrider_core::{ContentType, EventId, EventType, Headers, Key, NewEvent, Topic};
 use postrider_servers::mysql::Server;
-use postrider_store_mysql::Outbox;
 use postrider_store_mysql::mysql_async::prelude::Queryable;
 use postrider_store_mysql::mysql_async::{Conn, Transaction, TxOpts};
 use rand::RngExt;
@@ -122,7 +122,7 @@ impl WriterTask {
             rows.push((id.into_bytes(), key, TOPIC, event_type, content_type, &self.name, payload));
         }
         if rng.random_bool(0.5) {
-            Outbox::default().append(&mut *tx, &events).await?;
+            Outbox::new().append(&mut *tx, &events).await?;
         } else {
             // The language packages leave the ids to the server, which then takes other paths.
             let batch = Value::from_iter(rows.iter().map(|row| {

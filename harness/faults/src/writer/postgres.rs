@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use postrider_app::Outbox;
 use postrider_core::{ContentType, EventId, EventType, Headers, Key, NewEvent, Topic};
-use postrider_store_postgres::Outbox;
 use postrider_store_postgres::tokio_postgres::types::{ToSql, Type};
 use postrider_store_postgres::tokio_postgres::{Client, NoTls, Transaction, connect};
 use rand::RngExt;
@@ -286,7 +286,7 @@ async fn append(tx: &Transaction<'_>, writer: &str, drafts: &[Draft], at_once: b
     if at_once && by_library {
         let events =
             drafts.iter().map(|draft| build_event(draft, writer)).collect::<Result<Vec<_>>>()?;
-        for id in Outbox::default().append(tx, &events).await? {
+        for id in Outbox::new().append(tx, &events).await? {
             insert_truth(tx, *id.as_uuid(), writer).await?;
         }
         return Ok(());
@@ -294,7 +294,7 @@ async fn append(tx: &Transaction<'_>, writer: &str, drafts: &[Draft], at_once: b
     for draft in drafts {
         let id = match draft.proxy {
             AppendMethod::Library => {
-                let ids = Outbox::default().append(tx, &[build_event(draft, writer)?]).await?;
+                let ids = Outbox::new().append(tx, &[build_event(draft, writer)?]).await?;
                 *ids.first().context("an append returns its id")?.as_uuid()
             }
             AppendMethod::Package => {

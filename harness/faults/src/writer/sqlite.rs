@@ -6,8 +6,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use postrider_app::Outbox;
 use postrider_core::{ContentType, EventId, EventType, Headers, Key, NewEvent, Topic};
-use postrider_store_sqlite::Outbox;
 use postrider_store_sqlite::rusqlite::{Connection, Transaction, TransactionBehavior};
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -154,7 +154,7 @@ fn append_event(
             .headers(headers)
             .payload(ContentType::new(content_type)?, payload.clone())
             .build()?;
-        Outbox::default().append(tx, &[event])?;
+        Outbox::new().append_blocking(tx, &[event])?;
     }
     tx.prepare_cached(
         "INSERT INTO fault_truth

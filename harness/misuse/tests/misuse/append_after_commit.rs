@@ -1,8 +1,8 @@
-use postrider::sqlite::{rusqlite::Transaction, Outbox};
+use postrider::{app::Outbox, sqlite::rusqlite::Transaction};
 
 fn place_order(tx: Transaction<'_>) {
     tx.commit().unwrap();
-    Outbox::default().append(&tx, &[]).unwrap();
+    Outbox::new().append_blocking(&tx, &[]).unwrap();
 }
 
 fn main() {}

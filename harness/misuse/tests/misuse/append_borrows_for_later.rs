@@ -1,9 +1,9 @@
-use postrider::sqlite::{rusqlite::Transaction, Outbox};
+use postrider::{app::Outbox, sqlite::rusqlite::Transaction};
 
 fn later<'tx>(tx: Transaction<'tx>) -> impl FnOnce() + 'tx {
     let tx = &tx;
     move || {
-        Outbox::default().append(tx, &[]).unwrap();
+        Outbox::new().append_blocking(tx, &[]).unwrap();
     }
 }
 

@@ -1,7 +1,7 @@
-use postrider::sqlite::{SqliteStore, Outbox};
+use postrider::{app::Outbox, sqlite::SqliteStore};
 
 fn place_order(store: &SqliteStore) -> postrider::Result<()> {
-    Outbox::default().append(store, &[])?;
+    Outbox::new().append_blocking(store, &[])?;
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-use postrider::sqlite::{rusqlite::Connection, Outbox};
+use postrider::{app::Outbox, sqlite::rusqlite::Connection};
 
 fn later(work: impl FnOnce() + 'static) {
     work();
@@ -7,7 +7,7 @@ fn later(work: impl FnOnce() + 'static) {
 fn place_order(shop: &mut Connection) {
     let tx = shop.transaction().unwrap();
     later(move || {
-        Outbox::default().append(&tx, &[]).unwrap();
+        Outbox::new().append_blocking(&tx, &[]).unwrap();
     });
 }
 

@@ -1,7 +1,7 @@
-use postrider::sqlite::{rusqlite::Transaction, Outbox};
+use postrider::{app::Outbox, sqlite::rusqlite::Transaction};
 
 fn place_order(tx: &Transaction<'_>) {
-    Outbox::default().append(tx, &["OrderPlaced"]).unwrap();
+    Outbox::new().append_blocking(tx, &["OrderPlaced"]).unwrap();
 }
 
 fn main() {}
