@@ -19,12 +19,6 @@ crate::codes! {
             "every user of this host can read secrets or events" or "run chmod o-rwx on the file";
         Advice Warning CONFIG_WEAK "config.weak" "the setting turns off a protection"
             or "remove the setting, unless you accept the risk";
-        Advice Warning CONFIG_FORMER_KEY "config.former-key"
-            "the key works, but the documentation has only its new name"
-            or "run postrider config upgrade";
-        Advice Note CONFIG_DIFFERENCE "config.difference"
-            "the first release behaved differently with this file"
-            or "state the setting that the message names";
     }
     /// The codes of the relay's process.
     PROCESS {

@@ -39,24 +39,18 @@ impl Finding {
         Self { found: found.into(), remedy: remedy.into() }
     }
 
-    /// Creates a finding from a message with this code. The finding has the code's remedy, unless
-    /// that remedy is only a fallback (`is_remedy_general`) and the message has the form "what is
-    /// wrong; what to do". The finding then has the message's own remedy.
-    pub fn from_text(code: &Code, text: &str) -> Self {
-        let own = if code.is_remedy_general { split_message(text) } else { None };
-        let (found, remedy) = own.unwrap_or((text, code.remedy));
-        Self::new(found, remedy)
+    /// Creates a finding from a notice with this code. The finding has the code's remedy, unless
+    /// that remedy is only a fallback (`is_remedy_general`) and the notice has its own.
+    pub fn from_notice(code: &Code, notice: &Notice) -> Self {
+        match notice.remedy() {
+            Some(remedy) if code.is_remedy_general => Self::new(notice.problem(), remedy),
+            _ => Self::new(notice.to_string(), code.remedy),
+        }
     }
 
     /// Creates a finding from an error with this code. The finding includes the error's causes.
     pub fn from_error(code: &Code, error: &Error) -> Self {
-        let top = error.to_string();
-        let mut finding = match error.remedy() {
-            Some(remedy) if code.is_remedy_general => Self::new(error.problem(), remedy),
-            _ => Self::from_text(code, &top),
-        };
-        finding.found += error.chain().strip_prefix(&top).unwrap_or_default();
-        finding
+        Self::from_notice(code, &error.to_notice())
     }
 }
 
@@ -170,7 +164,7 @@ impl Checklist {
         let assigned = notices.iter().map(|notice| (notice.code.unwrap_or(general), notice));
         let new: Vec<_> = assigned.filter(|(code, _)| self.is_new(code, general)).collect();
         for (code, notice) in new {
-            self.record_filled(code, Finding::from_text(code, notice));
+            self.record_filled(code, Finding::from_notice(code, notice));
         }
     }
 
@@ -201,17 +195,6 @@ impl Checklist {
     }
 }
 
-/// Splits a text of the form "what is wrong; what to do". This is the fallback for a `Notice`,
-/// which has no field for its remedy, and for an error without `Error::with_remedy`.
-///
-/// The text may quote an untrusted name, which must not supply the remedy. So the text is never
-/// split within double quotes, nor after a backslash, which may have escaped a quote.
-fn split_message(text: &str) -> Option<(&str, &str)> {
-    let mut parts = text.match_indices("; ").map(|(at, _)| (&text[..at], &text[at + "; ".len()..]));
-    let outside = parts.find(|(head, _)| head.matches('"').count().is_multiple_of(2));
-    outside.filter(|(head, _)| !head.contains('\\'))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -223,7 +206,7 @@ mod tests {
     #[test]
     fn an_unknown_error_is_kept_and_passes_nothing() {
         let mut checklist = Checklist::new("source", &[codes::SOURCES]);
-        let error = Error::permanent("it broke; mend it").with_source("code 7");
+        let error = Error::permanent("it broke").with_remedy("mend it").with_source("code 7");
         checklist.record_step::<()>(Step::Open, codes::SOURCE_OPEN, Err(error));
         let finding = Finding::new("it broke: code 7", "mend it");
         let found = Outcome::Findings(Level::Problem, vec![finding]);
@@ -239,11 +222,21 @@ mod tests {
     }
 
     #[test]
+    fn the_remedy_of_a_cause_is_shown() {
+        let cause = Error::permanent("the disk is full").with_remedy("make room");
+        let error = Error::permanent("open").with_source(cause);
+        let finding = Finding::from_error(codes::SOURCE_OPEN, &error);
+        assert_eq!(finding, Finding::new("open: the disk is full", "make room"));
+    }
+
+    #[test]
     fn a_name_cannot_write_the_remedy() {
-        for name in ["x; DROP TABLE t", "x\"; DROP TABLE t; \""] {
-            let message = format!("process {name:?} holds a lock; end it");
-            assert!(split_message(&message).is_none_or(|(_, remedy)| remedy == "end it"), "{name}");
-        }
+        let code = codes::SOURCE_HEALTH;
+        let problem = "process x; DROP TABLE t holds a lock";
+        let notice = code.notice(problem);
+        assert_eq!(Finding::from_notice(code, &notice), Finding::new(problem, code.remedy));
+        let notice = notice.with_remedy("end it");
+        assert_eq!(Finding::from_notice(code, &notice), Finding::new(problem, "end it"));
     }
 
     #[test]

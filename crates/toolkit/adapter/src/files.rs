@@ -104,9 +104,9 @@ const OTHERS_READ_OR_WRITE: u32 = 0o006;
 pub fn describe_if_public(path: &Path) -> Option<Notice> {
     let mode = platform::read_mode(&path.metadata().ok().filter(|metadata| metadata.is_file())?)?;
     (mode & OTHERS_READ_OR_WRITE != 0).then(|| {
-        let text =
-            format!("the file is open to all users (mode {mode:04o}); run chmod o-rwx {path:?}");
-        codes::CONFIG_FILE_MODE.notice(text)
+        let notice = codes::CONFIG_FILE_MODE
+            .notice(format!("the file is open to all users (mode {mode:04o})"));
+        notice.with_remedy(format!("run chmod o-rwx {path:?}"))
     })
 }
 

@@ -1,7 +1,6 @@
 //! What a store or sink says about itself, so that a configuration file can name it.
 //!
-//! **This crate is internal.** Depend on `postrider` or `postrider-app` instead. What earlier
-//! releases offered here keeps working, but new hidden items may change in any release.
+//! **This crate is internal.** Depend on `postrider` or `postrider-app` instead.
 //!
 //! An adapter has a unit struct in its `kind` module. That struct implements [`Declare`], and
 //! [`SourceAdapter`] or [`SinkAdapter`]. A row in [`Kinds`] gives the adapter its name.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-pub use postrider_core::store::Advice;
+pub use postrider_core::store::{Advice, AdviceScope};
 use postrider_core::{
     Clock, Feed, FeedSource, Notice, PollInterval, Position, RelayStore, Result, SchemaOnOpen,
     Source, Timestamp,
@@ -33,18 +33,7 @@ pub struct Opening<'a> {
 }
 
 /// Reads a source's warnings about its health and its settings.
-pub type AdviceFn = Box<dyn Fn() -> BoxFuture<'static, Result<Advice>> + Send + Sync>;
-
-tokio::task_local! {
-    /// Set while [`OpenSource::read_problems`] runs, because an [`AdviceFn`] takes no argument.
-    static ONLY_PROBLEMS: ();
-}
-
-/// Returns whether the caller of an [`AdviceFn`] reads the weaknesses. If not, a source may skip
-/// the queries that find them.
-pub fn are_weaknesses_wanted() -> bool {
-    ONLY_PROBLEMS.try_with(|()| ()).is_err()
-}
+pub type AdviceFn = Box<dyn Fn(AdviceScope) -> BoxFuture<'static, Result<Advice>> + Send + Sync>;
 
 /// Counts the rows of the outbox's table directly, without the source's reader.
 #[async_trait]
@@ -109,7 +98,7 @@ impl OpenSource {
         poll: PollInterval,
         opening: Opening<'_>,
         schema_version: i64,
-        advise: impl Fn(Arc<S>) -> F + Send + Sync + 'static,
+        advise: impl Fn(Arc<S>, AdviceScope) -> F + Send + Sync + 'static,
     ) -> Self
     where
         S: Feed + 'static,
@@ -138,7 +127,7 @@ impl OpenSource {
             rows: None,
             raise: None,
             position_time: None,
-            advise: Box::new(move || advise(Arc::clone(&store)).boxed()),
+            advise: Box::new(move |scope| advise(Arc::clone(&store), scope).boxed()),
         }
     }
 
@@ -147,12 +136,12 @@ impl OpenSource {
     /// # Errors
     /// When the database fails.
     pub async fn read_advice(&self) -> Result<Advice> {
-        (self.advise)().await
+        (self.advise)(AdviceScope::All).await
     }
 
     /// Reads only the problems that need an operator now, which costs the database less.
     pub async fn read_problems(&self) -> Result<Vec<Notice>> {
-        Ok(ONLY_PROBLEMS.scope((), self.read_advice()).await?.attention)
+        Ok((self.advise)(AdviceScope::Problems).await?.attention)
     }
 
     /// Returns the source's warnings about its health and its settings. A failure to read them

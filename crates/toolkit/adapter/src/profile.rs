@@ -39,8 +39,8 @@ pub struct SinkProfile {
     pub has_token_in_login: bool,
     /// Whether a token may stand in the path or the query.
     pub has_token_in_path: bool,
-    /// Returns the settings without which a new sink would be refused, or would get advice that is
-    /// meant for files of earlier releases. The user's own settings replace them.
+    /// Returns the settings without which a new sink would be refused, or would log a warning.
+    /// The user's own settings replace them.
     pub list_defaults: fn(&NewSink<'_>) -> NewSettings,
 }
 

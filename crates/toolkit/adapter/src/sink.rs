@@ -39,14 +39,11 @@ impl<K: Declare<Settings: SinkSettings>> BuildSink for K {
     }
 }
 
-/// A kind of `[[sink]]`. Every method has a default.
+/// A kind of `[[sink]]`. Every method but `profile` has a default.
 #[async_trait]
 pub trait SinkAdapter: BuildSink {
-    /// Returns what `config new` and the traces know about this kind. Each of Postrider's own kinds
-    /// must have a profile.
-    fn profile(&self) -> Option<SinkProfile> {
-        None
-    }
+    /// Returns what `config new` and the traces know about this kind.
+    fn profile(&self) -> SinkProfile;
 
     /// Builds the sink without connecting. A sink that has a producer name or metrics of its own
     /// adds [`Section::route`] to them here.

@@ -21,8 +21,12 @@ use crate::probe::{ProbeRequest, ScratchSettings, Writer};
 use crate::tables::TablePlan;
 
 const NO_PROBE: &str = "the probe does not support this kind of source";
-const NO_QUERY: &str = "this kind of database cannot list members; use a control database of kind \
-    \"postgres-feed\", \"mysql\" or \"sqlite\", or a folder";
+
+fn refuse_member_query() -> Error {
+    Error::unsupported("this kind of database cannot list members").with_remedy(
+        "use a control database of kind \"postgres-feed\", \"mysql\" or \"sqlite\", or a folder",
+    )
+}
 
 /// What `doctor` asks a source to examine.
 #[derive(Clone, Copy)]
@@ -56,10 +60,7 @@ pub trait SourceAdapter: Adapter {
     fn describe(&self, section: &Section) -> String;
 
     /// Checks that the source's settings fit together. An error names the wrong setting with
-    /// `Error::with_key`, or starts with that setting's name.
-    ///
-    /// If the setting is in a list of TOML tables, the message must start with its path, as in
-    /// `table[2].name: `. `postrider-host` parses that path to find the line in the file.
+    /// `Error::with_key`. A setting in a list of TOML tables has a path, such as `table[2].name`.
     fn check(&self, section: &Section) -> Result<()>;
 
     /// Returns a notice for each setting of this kind that is allowed but unsafe, such as a URL
@@ -70,13 +71,13 @@ pub trait SourceAdapter: Adapter {
 
     /// Checks that this source can start a sink where the sink's setting `from` says. `from` is
     /// `None` if the file leaves it out.
-    fn check_start(&self, _from: Option<&StartFrom>) -> Result<(), &'static str> {
+    fn check_start(&self, _from: Option<&StartFrom>) -> Result<()> {
         Ok(())
     }
 
     /// Checks that `[serve]` can serve this source's events. `keeps_cursors` says whether a reader
     /// wants its cursor stored in the source.
-    fn check_serve(&self, _section: &Section, _keeps_cursors: bool) -> Result<(), &'static str> {
+    fn check_serve(&self, _section: &Section, _keeps_cursors: bool) -> Result<()> {
         Ok(())
     }
 
@@ -191,14 +192,14 @@ pub trait SourceAdapter: Adapter {
     }
 
     /// Checks that a database of this kind can answer [`query_members`](Self::query_members).
-    fn check_member_query(&self) -> Result<(), &'static str> {
-        Err(NO_QUERY)
+    fn check_member_query(&self) -> Result<()> {
+        Err(refuse_member_query())
     }
 
     /// Runs the query that lists a fleet's members: read-only, on a short-lived connection and with
     /// a timeout. The database needs no outbox.
     async fn query_members(&self, _: &Section, _sql: &str) -> Result<MemberRows> {
-        Err(Error::unsupported(NO_QUERY))
+        Err(refuse_member_query())
     }
 
     // --- Doctor ---

@@ -103,9 +103,9 @@ impl CloudEvent {
     fn from_attributes(mut attributes: Extensions, data: Bytes) -> Result<Self> {
         if let Some(name) = attributes.keys().find(|name| !is_attribute_name(name)) {
             return Err(Error::permanent(format!(
-                "CloudEvents attribute name {name:?} is not valid; use lower-case letters and \
-                 digits"
-            )));
+                "CloudEvents attribute name {name:?} is not valid"
+            ))
+            .with_remedy("use lower-case letters and digits"));
         }
         let mut required = |name: &str| match attributes.remove(name) {
             Some(value) if !value.is_empty() => Ok(value),
@@ -114,8 +114,9 @@ impl CloudEvent {
         let version = required("specversion")?;
         if version != SPEC_VERSION {
             return Err(Error::permanent(format!(
-                "CloudEvents version {version:?} is not supported; send {SPEC_VERSION}"
-            )));
+                "CloudEvents version {version:?} is not supported"
+            ))
+            .with_remedy(format!("send {SPEC_VERSION}")));
         }
         let id = required("id")?;
         let source = required("source")?;

@@ -24,6 +24,7 @@ choices!(Names { Escaped = "escaped", AsGiven = "as-given" });
 #[non_exhaustive]
 pub struct MessageConfig {
     /// Further headers, as templates: `{ id = "{id}", tenant = "{header.tenant}" }`.
+    #[setting(templates)]
     pub headers: BTreeMap<String, Secret>,
     /// With `as-given`, topics, types and the names of headers are sent unchanged wherever the
     /// broker allows it. By default they are `escaped`, with one warning.

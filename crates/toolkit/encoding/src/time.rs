@@ -30,9 +30,8 @@ pub fn write_rfc3339(time: Timestamp, buffer: &mut [u8; 24]) -> &str {
 /// time or is before 1970.
 pub fn parse_rfc3339(text: &str) -> Result<Timestamp> {
     let bad = || {
-        Error::permanent(
-            "time is not valid; use the format 2023-01-02T15:04:05Z and a year from 1970 on",
-        )
+        Error::permanent("time is not valid")
+            .with_remedy("use the format 2023-01-02T15:04:05Z and a year from 1970 on")
     };
     let time: jiff::Timestamp = text.parse().map_err(|cause| bad().with_source(cause))?;
     let ms = u64::try_from(time.as_millisecond()).map_err(|_| bad())?;

@@ -26,8 +26,8 @@ pub(crate) struct Options {
     shape: Option<TokenStream>,
     default: Option<LitStr>,
     key: Option<LitStr>,
-    was: Option<LitStr>,
     is_comma_separated: bool,
+    has_templates: bool,
 }
 
 pub(crate) struct Field<'a> {
@@ -56,15 +56,12 @@ impl<'a> Field<'a> {
                     "shape" => options.shape = Some(read_expression(meta.value()?)?),
                     "default" => options.default = Some(meta.value()?.parse()?),
                     "key" => options.key = Some(meta.value()?.parse()?),
-                    "was" => options.was = Some(meta.value()?.parse()?),
+                    "templates" => options.has_templates = true,
                     _ => return Err(meta.error("unknown attribute; see the trait `Settings`")),
                 }
                 Ok(())
             })?;
         }
-        // Other programs build `Key` with a struct literal, so a new field for `comma_separated`
-        // would break them. Instead, the phrase "separated by commas" in the setting's description
-        // marks it. The phrase is added if the doc comment lacks it.
         if options.is_comma_separated && !summary.contains("separated by commas") {
             summary += " Several values may be separated by commas.";
         }
@@ -81,11 +78,12 @@ impl<'a> Field<'a> {
         let default = options.default.as_ref();
         let default = default.map_or(quote!(#setting::DEFAULT), |text| quote!(Some(#text)));
         let range = options.range.clone().unwrap_or(quote!(0..=u64::MAX));
-        let was = options.was.as_ref().map_or(quote!(None), |name| quote!(Some(#name)));
+        let Options { is_comma_separated, has_templates, .. } = options;
         let required = options.role == Role::Required;
         quote!(settings::Key {
             name: #name, doc: #summary, shape: #shape, required: #required,
-            default: #default, range: #range, was: #was,
+            default: #default, range: #range,
+            is_comma_separated: #is_comma_separated, has_templates: #has_templates,
         })
     }
 

@@ -7,12 +7,10 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use postrider_core::Secret;
+use postrider_core::{Notice, Secret};
 
-use crate::problem::suggest;
-use crate::units::{
-    MS, SECOND, format_duration, format_size, parse_size, read_duration, to_millis,
-};
+use crate::problem::{advise, ask_if_meant};
+use crate::units::{format_duration, format_size, parse_size, read_duration, to_millis};
 use crate::words::{find_choice, parse_switch};
 
 /// How a setting's value is written in the configuration file.
@@ -106,20 +104,22 @@ pub struct Key {
     pub default: Option<&'static str>,
     /// The allowed values of a number: a count, a duration in milliseconds, or a size in bytes.
     pub range: RangeInclusive<u64>,
-    /// The setting's former name, which is still accepted.
-    pub was: Option<&'static str>,
+    /// Whether `"a, b"` means the same as `["a", "b"]`.
+    pub is_comma_separated: bool,
+    /// Whether this is a table whose values are templates over an event.
+    pub has_templates: bool,
 }
 
 impl Key {
     /// Parses a single value that is written without quotes.
-    pub(crate) fn parse(&self, text: &str) -> Result<Value, String> {
+    pub(crate) fn parse(&self, text: &str) -> Result<Value, Notice> {
         self.parse_shown_as(text, &format!("{text:?}"))
     }
 
     /// Works like [`parse`](Self::parse), but an error has `shown` in place of the quoted text.
-    pub(crate) fn parse_shown_as(&self, text: &str, shown: &str) -> Result<Value, String> {
-        let add_subject = |problem: String| format!("{shown} {problem}");
-        let refuse = |what: &str| format!("{what}; write {}", self.describe_value());
+    pub(crate) fn parse_shown_as(&self, text: &str, shown: &str) -> Result<Value, Notice> {
+        let add_subject = |notice: Notice| notice.prefixed(&format!("{shown} "));
+        let refuse = |what: &str| self.refuse_value(what);
         let check = |number: Option<u64>, shown: &str| {
             let number = number.filter(|number| self.range.contains(number));
             number.map(Value::Number).ok_or_else(|| self.describe_out_of_range(shown))
@@ -129,8 +129,8 @@ impl Key {
             Shape::Choice(words) => {
                 let word = find_choice(text, words.iter().copied());
                 word.map(|word| Value::Text(word.to_owned())).ok_or_else(|| {
-                    let hint = suggest(text, words.iter().copied());
-                    format!("{shown} is not one of {}{hint}", self.describe_value())
+                    let hint = ask_if_meant(text, words.iter().copied());
+                    advise(format!("{shown} is not one of {}", self.describe_value()), hint)
                 })
             }
             Shape::Text | Shape::TextOrEmpty | Shape::Secret | Shape::Path => {
@@ -164,31 +164,6 @@ impl Key {
         self.parse(text).expect("a declared default fits its key")
     }
 
-    /// Returns the declaration that applies when the file uses the setting's former name, if it has
-    /// one.
-    ///
-    /// If the former name of a duration ends in `_ms` or `_seconds`, the returned declaration takes
-    /// a whole number of that unit: `timeout_ms = 5000` in place of `timeout = "5s"`.
-    pub fn to_former(&self) -> Option<Self> {
-        let (least, most) = self.range.clone().into_inner();
-        let (shape, range) = match self.find_former_unit() {
-            Some(unit) => (Shape::Integer, least.div_ceil(unit)..=most / unit),
-            None => (self.shape, least..=most),
-        };
-        Some(Self { name: self.was?, shape, range, default: None, was: None, ..*self })
-    }
-
-    /// Returns the unit, in milliseconds, of a duration whose former name ends in `_ms` or
-    /// `_seconds`.
-    pub(crate) fn find_former_unit(&self) -> Option<u64> {
-        let is_time = matches!(self.shape, Shape::Duration | Shape::DurationOrOff);
-        match self.was?.rsplit_once('_')?.1 {
-            "ms" if is_time => Some(MS),
-            "seconds" if is_time => Some(SECOND),
-            _ => None,
-        }
-    }
-
     /// Returns whether a single value of this setting is written in quotes.
     pub fn is_quoted(&self) -> bool {
         !matches!(self.shape, Shape::Integer | Shape::Fraction | Shape::Switch)
@@ -197,19 +172,7 @@ impl Key {
     /// Returns whether this is a text with `#[setting(comma_separated)]`. Such a text may also be
     /// written as a list.
     pub fn is_comma_list(&self) -> bool {
-        self.shape == Shape::Text && self.has_comma_separator()
-    }
-
-    /// Returns whether the setting is declared `comma_separated`. The derive marks such a setting
-    /// by putting the phrase "separated by commas" into its description.
-    pub(crate) fn has_comma_separator(&self) -> bool {
-        self.doc.contains("separated by commas")
-    }
-
-    /// Returns whether this table holds templates over an event, as the phrase "as templates" in
-    /// its description says. `Shape` cannot get a variant for that without breaking other programs.
-    pub fn has_templates(&self) -> bool {
-        self.shape == Shape::SecretTable && self.doc.contains("as templates")
+        self.shape == Shape::Text && self.is_comma_separated
     }
 
     /// Returns the default as TOML, which is also valid JSON.
@@ -235,8 +198,13 @@ impl Key {
         }
     }
 
-    pub(crate) fn describe_out_of_range(&self, shown: &str) -> String {
-        format!("{shown} is out of range; use {}", self.format_range())
+    pub(crate) fn describe_out_of_range(&self, shown: &str) -> Notice {
+        advise(format!("{shown} is out of range"), format!("use {}", self.format_range()))
+    }
+
+    /// Says what is wrong with a value, and how to write a valid one.
+    pub(crate) fn refuse_value(&self, problem: &str) -> Notice {
+        advise(problem, format!("write {}", self.describe_value()))
     }
 
     /// Describes a valid value, for an error.
@@ -250,7 +218,7 @@ impl Key {
                 &format!("a list of tables, each starting with [[SECTION.{}]]", self.name)
             }
             Shape::Secrets => "a list of strings, such as [\"env:SECRET\"]",
-            Shape::SecretTable if self.has_templates() => {
+            Shape::SecretTable if self.has_templates => {
                 "a table of strings, with quotes around a name that has a dot: \
                  { \"a.b\" = \"{id}\" }"
             }
@@ -276,8 +244,16 @@ mod tests {
         use Shape::{Choice, Duration, Fraction, Integer, Size};
         for shape in [Choice(&["a"]), Duration, Size, Integer, Fraction] {
             let range = 1..=2;
-            let key =
-                Key { name: "k", doc: "", shape, required: false, default: None, range, was: None };
+            let key = Key {
+                name: "k",
+                doc: "",
+                shape,
+                required: false,
+                default: None,
+                range,
+                is_comma_separated: false,
+                has_templates: false,
+            };
             for text in ["hunter2", "77s", "77B"] {
                 let error = key.parse_shown_as(text, "NAME").err().expect(text);
                 assert!(error.contains("NAME") && !error.contains(text), "{error}");

@@ -1,8 +1,7 @@
 //! Settings that are declared once: for Rust callers, for `postrider.toml`, for its JSON Schema and
 //! for its reference page.
 //!
-//! **This crate is internal.** Depend on `postrider` or `postrider-app` instead. What earlier
-//! releases offered here keeps working, but new hidden items may change in any release.
+//! **This crate is internal.** Depend on `postrider` or `postrider-app` instead.
 //!
 //! Invariant: a setting has the same default and the same range in Rust and in the file.
 
@@ -32,9 +31,9 @@ mod words;
 pub use entra::EntraConfig;
 pub use key::{Key, Shape, TableKeys, Value};
 pub use postrider_settings_derive::Settings;
-pub use problem::{ENVIRONMENT, Place, Problem, Problems, nearest, suggest};
+pub use problem::{ENVIRONMENT, Place, Problem, Problems, advise, ask_if_meant, nearest, suggest};
 #[cfg(feature = "toml")]
-pub use reader::{Reader, describe_type, from_toml, upgrade_value};
+pub use reader::{Reader, describe_type, from_toml};
 #[cfg(feature = "toml")]
 pub use references::{Lookup, has_reference, resolve as resolve_reference};
 pub use section::Section;

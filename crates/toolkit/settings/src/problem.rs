@@ -6,7 +6,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use postrider_core::{Code, codes};
+use postrider_core::{Code, Notice, codes};
 
 /// The name that stands in place of a file when environment variables hold the configuration.
 pub const ENVIRONMENT: &str = "env:";
@@ -41,11 +41,21 @@ pub struct Problem {
     pub place: Option<Place>,
     /// The setting's full name, such as `sink[0].url`. Empty if the problem concerns no setting.
     pub key: String,
-    /// What is wrong and what to do.
-    pub text: String,
+    /// What is wrong and what to do, with the code of the cause if it has one.
+    pub text: Notice,
 }
 
 impl Problem {
+    /// Creates a problem that concerns no line and no setting.
+    pub fn of_file(text: Notice) -> Self {
+        Self { place: None, key: String::new(), text }
+    }
+
+    /// Returns the code of the cause, or else `config.valid`.
+    pub fn code(&self) -> &'static Code {
+        self.text.code.unwrap_or(codes::CONFIG_VALID)
+    }
+
     /// Returns the name of the environment variable for this problem's setting, such as
     /// `POSTRIDER_SOURCE__URL`, if `file` is [`ENVIRONMENT`].
     pub fn find_variable(&self, file: &Path) -> Option<String> {
@@ -59,16 +69,13 @@ impl Problem {
 pub struct Problems {
     file: PathBuf,
     list: Vec<Problem>,
-    /// The problems that have a code. [`Problem`] cannot get a field for the code, because that
-    /// would break other programs that build it with a struct literal.
-    pub(crate) codes: Vec<(Problem, &'static Code)>,
 }
 
 impl Problems {
     /// Collects the problems of `file`, and sorts them by their location.
     pub fn new(file: &Path, mut list: Vec<Problem>) -> Self {
         list.sort_by_key(|problem| problem.place);
-        Self { file: file.to_owned(), list, codes: Vec::new() }
+        Self { file: file.to_owned(), list }
     }
 
     /// Checks that `list` is empty.
@@ -82,14 +89,6 @@ impl Problems {
     /// Returns the problems, in the file's order.
     pub fn list(&self) -> &[Problem] {
         &self.list
-    }
-
-    /// Returns the code of one of the problems.
-    pub fn find_code(&self, problem: &Problem) -> &'static Code {
-        self.codes
-            .iter()
-            .find(|(one, _)| one == problem)
-            .map_or(codes::CONFIG_VALID, |(_, code)| code)
     }
 
     /// Returns the file in which the problems were found.
@@ -135,9 +134,20 @@ pub fn nearest<'a>(given: &str, valid: impl IntoIterator<Item = &'a str>) -> Opt
         .map(|(_, name)| name)
 }
 
+/// Returns the remedy `did you mean "name"?` for the nearest valid name, or an empty text.
+pub fn ask_if_meant<'a>(given: &str, valid: impl IntoIterator<Item = &'a str>) -> String {
+    nearest(given, valid).map_or(String::new(), |name| format!("did you mean {name:?}?"))
+}
+
 /// Returns `; did you mean "name"?` for the nearest valid name, or an empty text.
 pub fn suggest<'a>(given: &str, valid: impl IntoIterator<Item = &'a str>) -> String {
-    nearest(given, valid).map_or(String::new(), |name| format!("; did you mean {name:?}?"))
+    let question = ask_if_meant(given, valid);
+    if question.is_empty() { question } else { format!("; {question}") }
+}
+
+/// Returns a notice without a code, which says what is wrong and what to do.
+pub fn advise(problem: impl Into<String>, remedy: impl AsRef<str>) -> Notice {
+    Notice::new(None, problem).with_remedy(remedy)
 }
 
 #[cfg(test)]

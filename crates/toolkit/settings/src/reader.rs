@@ -3,23 +3,24 @@
 //!
 //! Invariant: reading continues after a problem, so that all problems are reported at once.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
-use postrider_core::{Code, Secret, codes};
+use postrider_core::{Notice, Secret, codes};
 use toml::Spanned;
 use toml::de::{DeInteger, DeTable, DeValue};
 
 use crate::references::{Lookup, has_reference, list_looked_up, resolve};
 use crate::setting::split_at_commas;
 use crate::value_file::is_url;
-use crate::{Key, Place, Problem, Problems, Section, Settings, Shape, TableKeys, Value, nearest};
+use crate::{
+    Key, Place, Problem, Problems, Section, Settings, Shape, TableKeys, Value, advise, nearest,
+};
 
 /// Reads the struct `T` from a TOML text that holds its settings and nothing else.
 ///
 /// `env:` and `file:` values are looked up, so the text must come from a trusted source. Relative
 /// paths start at the current folder. Whether the settings fit together is left to the struct's own
-/// `check`. A setting's former name is accepted, and a warning with the new name is logged.
+/// `check`.
 ///
 /// # Errors
 /// All problems, each with its line and column.
@@ -28,9 +29,6 @@ pub fn from_toml<T: Settings>(text: &str) -> Result<T, Problems> {
     let table = reader.parse()?;
     let section = reader.read_section("settings", Place::START, &table, T::keys());
     reader.check()?;
-    for text in reader.describe_former_keys() {
-        tracing::warn!(event = "config_former_key", "{text}");
-    }
     Ok(T::read(&section))
 }
 
@@ -42,16 +40,12 @@ pub struct Reader<'a> {
     pub lookup: Lookup,
     /// The problems found so far.
     pub problems: Vec<Problem>,
-    codes: Vec<(Problem, &'static Code)>,
-    /// The settings that the file gives under their former names, each with what to write instead.
-    former_keys: BTreeMap<Place, String>,
 }
 
 impl<'a> Reader<'a> {
     /// Creates a reader for `text`, the contents of `file`.
     pub fn new(text: &'a str, file: &'a Path, lookup: Lookup) -> Self {
-        let (problems, codes, former_keys) = Default::default();
-        Self { text, file, lookup, problems, codes, former_keys }
+        Self { text, file, lookup, problems: Vec::new() }
     }
 
     /// Parses the text.
@@ -64,8 +58,8 @@ impl<'a> Reader<'a> {
         for error in errors {
             let place = Place::of(self.text, error.span().map_or(0, |span| span.start));
             let hint = explain_syntax(self.text.lines().nth(place.line - 1).unwrap_or_default());
-            let text = format!("not TOML: {}{hint}", error.message().replace('\n', "; "));
-            self.report(place, "", &text);
+            let problem = format!("not TOML: {}", error.message().replace('\n', "; "));
+            self.report(place, "", advise(problem, hint));
         }
         self.check().map(|()| table.into_inner())
     }
@@ -75,19 +69,7 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// The problems, in the order of the file.
     pub fn check(&self) -> Result<(), Problems> {
-        Problems::check(self.file, self.problems.clone()).map_err(|mut problems| {
-            problems.codes.clone_from(&self.codes);
-            problems
-        })
-    }
-
-    /// Returns a warning for each setting that was read under its former name, in the file's order.
-    pub fn describe_former_keys(&self) -> Vec<String> {
-        let file = self.file.display();
-        let describe = |(Place { line, column }, text): (&Place, &String)| {
-            format!("{file}:{line}:{column}: {text}")
-        };
-        self.former_keys.iter().map(describe).collect()
+        Problems::check(self.file, self.problems.clone())
     }
 
     /// Returns the line and column at which a TOML key or value starts.
@@ -96,14 +78,8 @@ impl<'a> Reader<'a> {
     }
 
     /// Adds a problem.
-    pub fn report(&mut self, place: Place, key: &str, text: &str) {
-        self.problems.push(Problem { place: Some(place), key: key.into(), text: text.into() });
-    }
-
-    /// Adds a problem, with the code of its cause if there is one.
-    pub fn report_coded(&mut self, problem: Problem, code: Option<&'static Code>) {
-        self.codes.extend(code.map(|code| (problem.clone(), code)));
-        self.problems.push(problem);
+    pub fn report(&mut self, place: Place, key: &str, text: Notice) {
+        self.problems.push(Problem { place: Some(place), key: key.into(), text });
     }
 
     fn has_broken_reference(&self, value: &Spanned<DeValue<'_>>, folder: &Path) -> bool {
@@ -144,29 +120,16 @@ impl<'a> Reader<'a> {
         for (given, value) in table {
             let full_name = format!("{name}.{}", given.get_ref());
             let written: &str = given.get_ref();
-            let current = keys.iter().find(|key| key.name == written);
-            let Some(key) = current.or_else(|| keys.iter().find(|key| key.was == Some(written)))
-            else {
-                let text = describe_unknown_key(written, &keys);
-                self.report(self.place_of(given), &full_name, &text);
+            let Some(key) = keys.iter().find(|key| key.name == written) else {
+                self.report(self.place_of(given), &full_name, describe_unknown_key(written, &keys));
                 continue;
             };
-            if current.is_none() {
-                let place = self.place_of(given);
-                if table.contains_key(key.name) {
-                    self.report(place, &full_name, &describe_both_names(key));
-                    continue;
-                }
-                let text = describe_renaming(key, value.get_ref());
-                self.former_keys.insert(place, format!("{full_name}: {text}"));
-            }
             if matches!(key.shape, Shape::Text | Shape::TextOrEmpty | Shape::SecretTable) {
                 section.looked_up.extend(self.list_looked_up(value, &section.folder));
             }
             let place = self.place_of(value);
             let read = match key.shape {
                 Shape::Tables(keys) => self.read_tables(&full_name, keys, value.get_ref()),
-                _ if current.is_none() => self.read_former(key, value.get_ref(), &section.folder),
                 _ => self.read_value(key, value.get_ref(), &section.folder),
             };
             match read {
@@ -175,19 +138,17 @@ impl<'a> Reader<'a> {
                     section.unresolved.push(key.name);
                     section.values.push((key.name, key.parse_default(), place));
                 }
-                Err(text) => {
+                Err(mut text) => {
                     section.unresolved.push(key.name);
                     let is_reference = self.has_broken_reference(value, &section.folder);
-                    let problem = Problem { place: Some(place), key: full_name, text };
-                    self.report_coded(problem, is_reference.then_some(codes::CONFIG_REFERENCE));
+                    text.code = is_reference.then_some(codes::CONFIG_REFERENCE);
+                    self.report(place, &full_name, text);
                 }
             }
         }
-        let is_given =
-            |key: &Key| key.was.iter().chain([&key.name]).any(|n| table.contains_key(*n));
-        for key in keys.iter().filter(|key| key.required && !is_given(key)) {
-            let text = format!("is missing; set it to {}", key.describe_value());
-            self.problems.push(section.refuse(key.name, &text));
+        for key in keys.iter().filter(|key| key.required && !table.contains_key(key.name)) {
+            let text = advise("is missing", format!("set it to {}", key.describe_value()));
+            self.problems.push(section.refuse(key.name, text));
         }
         Section { keys, ..section }
     }
@@ -199,8 +160,10 @@ impl<'a> Reader<'a> {
         name: &str,
         keys: TableKeys,
         value: &DeValue<'_>,
-    ) -> Result<Option<Value>, String> {
-        let refuse = |found| format!("found {}; write each as [[{name}]]", describe_type(found));
+    ) -> Result<Option<Value>, Notice> {
+        let refuse = |found| {
+            advise(format!("found {}", describe_type(found)), format!("write each as [[{name}]]"))
+        };
         let DeValue::Array(list) = value else { return Err(refuse(value)) };
         let mut tables = Vec::new();
         let mut is_whole = true;
@@ -215,28 +178,6 @@ impl<'a> Reader<'a> {
         Ok((is_whole && problems == self.problems.len()).then_some(Value::Tables(tables)))
     }
 
-    /// Reads a value that is given under the setting's former name. A number in the former name's
-    /// unit, as in `timeout_seconds = 5`, is converted to milliseconds.
-    fn read_former(
-        &self,
-        key: &Key,
-        value: &DeValue<'_>,
-        folder: &Path,
-    ) -> Result<Option<Value>, String> {
-        let Some((former, unit)) = key.to_former().zip(key.find_former_unit()) else {
-            return self.read_value(key, value, folder);
-        };
-        if value.is_str() {
-            let wanted = former.describe_value();
-            let name = key.name;
-            return Err(format!("found a string; write {wanted}, or rename the key to {name}"));
-        }
-        match self.read_value(&former, value, folder) {
-            Ok(Some(Value::Number(number))) => Ok(Some(Value::Number(number * unit))),
-            other => other,
-        }
-    }
-
     /// Reads the value of the setting `key`. Returns `None` if the value has a reference (`env:`,
     /// `file:` or `${NAME}`) that is not looked up because of `Lookup::Leave`.
     fn read_value(
@@ -244,8 +185,8 @@ impl<'a> Reader<'a> {
         key: &Key,
         value: &DeValue<'_>,
         folder: &Path,
-    ) -> Result<Option<Value>, String> {
-        let refuse = |what: &str| format!("{what}; write {}", key.describe_value());
+    ) -> Result<Option<Value>, Notice> {
+        let refuse = |what: &str| key.refuse_value(what);
         let read_item = |item: &Spanned<DeValue<'_>>| match item.get_ref() {
             DeValue::String(text) => match resolve(key.name, text, folder, self.lookup)? {
                 Some(found) if found.expose().is_empty() => Err(refuse("contains an empty string")),
@@ -275,7 +216,7 @@ impl<'a> Reader<'a> {
                         key.parse(found.expose())?;
                         return Ok(Some(Value::Secret(found)));
                     }
-                    Shape::Texts if key.has_comma_separator() => {
+                    Shape::Texts if key.is_comma_separated => {
                         return Ok(Some(Value::Texts(split_at_commas(found.expose()))));
                     }
                     Shape::Secrets | Shape::Texts if !found.expose().is_empty() => {
@@ -317,13 +258,13 @@ fn split_items(text: Secret) -> Option<Vec<Secret>> {
     items.map(|item| is_url(item).then(|| Secret::new(item))).collect()
 }
 
-fn build_list(key: &Key, items: Vec<Secret>) -> Result<Value, String> {
+fn build_list(key: &Key, items: Vec<Secret>) -> Result<Value, Notice> {
     let texts: Vec<_> = items.iter().map(|item| item.expose().to_owned()).collect();
     match key.shape {
         Shape::Secrets => Ok(Value::List(items)),
         Shape::Texts => Ok(Value::Texts(texts)),
         _ if texts.iter().any(|text| text.contains(',')) => {
-            Err("an item of the list contains a comma; write each item as its own string".into())
+            Err(advise("an item of the list contains a comma", "write each item as its own string"))
         }
         _ => key.parse(&texts.join(",")),
     }
@@ -333,15 +274,15 @@ fn build_list(key: &Key, items: Vec<Secret>) -> Result<Value, String> {
 /// quoting.
 fn explain_syntax(line: &str) -> &'static str {
     if line.starts_with("```") {
-        "; this line is a Markdown code fence, so remove it"
+        "this line is a Markdown code fence, so remove it"
     } else if line.contains(['\u{a0}', '\u{202f}', '\u{200b}', '\u{feff}', '\u{3000}']) {
-        "; this line has a no-break or invisible space, so type it again"
+        "this line has a no-break or invisible space, so type it again"
     } else if line.contains(['“', '”', '„', '‘', '’']) {
-        "; this line has typographic quotation marks, so replace them with \""
+        "this line has typographic quotation marks, so replace them with \""
     } else if line.contains('\\') {
-        "; put a text with backslashes in single quotes"
+        "put a text with backslashes in single quotes"
     } else if line.replace(' ', "").contains("=${") {
-        "; put ${NAME} in quotes, also for a number"
+        "put ${NAME} in quotes, also for a number"
     } else {
         ""
     }
@@ -351,39 +292,33 @@ fn read_integer(number: &DeInteger<'_>) -> Option<u64> {
     u64::from_str_radix(number.as_str(), number.radix()).ok()
 }
 
-fn describe_both_names(key: &Key) -> String {
-    format!("this key is now called {}, and the file has both names; remove one of them", key.name)
-}
-
-fn describe_renaming(key: &Key, value: &DeValue<'_>) -> String {
-    let shown = match value {
-        DeValue::Boolean(on) => Some(on.to_string()),
-        // Only the text of a size is shown. The text of any other key may be a secret.
-        DeValue::String(text) if key.shape == Shape::Size => Some(format!("{text:?}")),
-        _ => upgrade_value(key, value),
+fn describe_unknown_key(given: &str, keys: &[&Key]) -> Notice {
+    let valid = || keys.iter().map(|key| key.name);
+    let (stem, last) = given.rsplit_once('_').unwrap_or((given, ""));
+    let related = keys.iter().filter(|key| {
+        key.name == stem || key.name.rsplit_once('_').is_some_and(|(own, _)| own == stem)
+    });
+    // People often put the unit into the name, as in `timeout_ms`. It tells which key they mean.
+    let has_unit = |key: &&&Key| match key.shape {
+        Shape::Duration | Shape::DurationOrOff => {
+            ["ms", "millis", "secs", "seconds"].contains(&last)
+        }
+        Shape::Size => last == "bytes",
+        _ => false,
     };
-    let new = shown.map_or(key.name.to_owned(), |shown| format!("{} = {shown}", key.name));
-    format!("was renamed, but still works; write {new}, or run postrider config upgrade")
-}
-
-fn describe_unknown_key(given: &str, keys: &[&Key]) -> String {
-    let valid: Vec<_> = keys.iter().map(|key| key.name).collect();
-    match nearest(given, valid.iter().copied()) {
-        Some(near) => format!("unknown key; did you mean {near:?}?"),
-        None => format!("unknown key; the valid keys are {}", valid.join(", ")),
+    let mut meant = Vec::from_iter(related.clone().filter(has_unit).map(|key| key.name));
+    if meant.is_empty() {
+        meant = match nearest(given, valid()) {
+            Some(near) => vec![near],
+            None => related.map(|key| key.name).collect(),
+        };
     }
-}
-
-/// Converts a number that was given under a setting's former name to a TOML text with a unit: the
-/// `5000` of `timeout_ms` becomes `"5s"`.
-///
-/// The former name's ending (`_ms`, `_seconds` or `_bytes`) gives the unit. Returns `None` if there
-/// is nothing to convert.
-pub fn upgrade_value(key: &Key, value: &DeValue<'_>) -> Option<String> {
-    let is_size = key.shape == Shape::Size && key.was?.ends_with("_bytes");
-    let unit = if is_size { 1 } else { key.find_former_unit()? };
-    let number = read_integer(value.as_integer()?)?.checked_mul(unit)?;
-    Some(format!("{:?}", key.format_number(number)))
+    let remedy = match meant[..] {
+        [one] => format!("did you mean {one:?}?"),
+        [one, other] => format!("did you mean {one:?} or {other:?}?"),
+        _ => format!("the valid keys are {}", Vec::from_iter(valid()).join(", ")),
+    };
+    advise("unknown key", remedy)
 }
 
 /// Names the type of a TOML value, for an error.
@@ -419,7 +354,7 @@ mod tests {
         #[setting(required, key = "url")]
         server: Secret,
         /// A time.
-        #[setting(default = "5s", range = TIMEOUTS, was = "timeout_ms")]
+        #[setting(default = "5s", range = TIMEOUTS)]
         timeout: Duration,
         /// A size.
         #[setting(shape = Size, range = 1..=GIB)]
@@ -449,12 +384,12 @@ mod tests {
 
     #[test]
     fn all_problems_are_reported_with_their_places() {
-        let text = "limit = '2GiB'\ntimeout_ms = 900_000\nhidden = true\ntennant_id = 't'";
+        let text = "limit = '2GiB'\ntimeout = '15m'\nhidden = true\ntennant_id = 't'";
         let problems = from_toml::<Sample>(text).expect_err("invalid").to_string();
         for part in [
             "1:1: settings.url: is missing",
             "1:9: settings.limit: \"2GiB\" is out of range; use 1B to 1GiB",
-            "2:14: settings.timeout_ms: 900000 is out of range; use 1 to 600000",
+            "2:11: settings.timeout: \"15m\" is out of range; use 1ms to 10m",
             "3:1: settings.hidden: unknown key",
             "4:1: settings.tennant_id: unknown key; did you mean \"tenant_id\"?",
         ] {

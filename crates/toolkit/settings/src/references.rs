@@ -5,8 +5,9 @@
 use std::cell::RefCell;
 use std::path::Path;
 
-use postrider_core::Secret;
+use postrider_core::{Notice, Secret};
 
+use crate::advise;
 use crate::value_file::{is_url, read_value_file};
 use crate::variables::{fill_in, has_variable};
 
@@ -35,18 +36,19 @@ pub fn resolve(
     text: &str,
     folder: &Path,
     lookup: Lookup,
-) -> Result<Option<Secret>, String> {
+) -> Result<Option<Secret>, Notice> {
     match text.split_once(':') {
         // With `=` or NUL in the name, `std::env::var` would report the variable as "not set".
         Some(("env", name)) if name.is_empty() || name.contains(['=', '\0']) => {
-            Err("\"env:\" is not followed by a variable name; write \"env:NAME\"".to_owned())
+            Err(advise("\"env:\" is not followed by a variable name", "write \"env:NAME\""))
         }
         Some(("file", "")) => {
-            Err("\"file:\" is not followed by a path; write \"file:PATH\"".to_owned())
+            Err(advise("\"file:\" is not followed by a path", "write \"file:PATH\""))
         }
-        _ if has_misplaced_reference(text, folder) => {
-            Err("env: and file: stand only for a whole value; inside a text, write ${NAME}".into())
-        }
+        _ if has_misplaced_reference(text, folder) => Err(advise(
+            "env: and file: stand only for a whole value",
+            "inside a text, write ${NAME}",
+        )),
         _ if lookup == Lookup::Leave && has_reference(text) => Ok(None),
         Some(("env", name)) => Ok(Some(Secret::new(read_variable(name)?))),
         Some(("file", path)) => {
@@ -93,27 +95,23 @@ fn has_misplaced_reference(text: &str, folder: &Path) -> bool {
     })
 }
 
-fn read_variable(name: &str) -> Result<String, String> {
-    match std::env::var(name) {
-        Ok(value) if value.is_empty() => {
-            Err(format!("environment variable {name} is empty; give it a value"))
+fn read_variable(name: &str) -> Result<String, Notice> {
+    let (problem, remedy) = match std::env::var(name) {
+        Ok(value) if value.is_empty() => ("is empty", "give it a value"),
+        Ok(value) => return Ok(value),
+        Err(std::env::VarError::NotPresent) => {
+            ("is not set", "set it, or write the value directly in the configuration")
         }
-        Ok(value) => Ok(value),
-        Err(std::env::VarError::NotPresent) => Err(format!(
-            "environment variable {name} is not set; set it, or write the value directly in the \
-             configuration"
-        )),
-        Err(std::env::VarError::NotUnicode(_)) => {
-            Err(format!("environment variable {name} is not valid UTF-8; correct its value"))
-        }
-    }
+        Err(std::env::VarError::NotUnicode(_)) => ("is not valid UTF-8", "correct its value"),
+    };
+    Err(advise(format!("environment variable {name} {problem}"), remedy))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn resolve(text: &str, folder: &Path, lookup: Lookup) -> Result<Option<Secret>, String> {
+    fn resolve(text: &str, folder: &Path, lookup: Lookup) -> Result<Option<Secret>, Notice> {
         super::resolve("url", text, folder, lookup)
     }
 

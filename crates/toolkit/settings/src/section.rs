@@ -4,7 +4,7 @@
 
 use std::path::PathBuf;
 
-use postrider_core::{Error, Secret};
+use postrider_core::{Error, Notice, Secret};
 
 use crate::{Key, Place, Problem, Setting, Shape, Value};
 
@@ -111,7 +111,7 @@ impl Section {
     ///
     /// # Errors
     /// A message that says why the text is not a valid value of the setting.
-    pub fn set(&mut self, key: &Key, text: Secret, place: Place) -> Result<(), String> {
+    pub fn set(&mut self, key: &Key, text: Secret, place: Place) -> Result<(), Notice> {
         let parsed = key.parse(text.expose())?;
         let value = if key.shape == Shape::Secret { Value::Secret(text) } else { parsed };
         self.unresolved.retain(|name| *name != key.name);
@@ -142,23 +142,35 @@ impl Section {
 
     /// Builds a problem that points at the setting's value in the file, or at the start of the
     /// section if the setting was left out.
-    pub fn refuse(&self, key: &str, text: &str) -> Problem {
+    pub fn refuse(&self, key: &str, text: Notice) -> Problem {
         let place = self.place_of(key).or(self.place);
-        Problem { place, key: format!("{}.{key}", self.name), text: text.to_owned() }
+        Problem { place, key: format!("{}.{key}", self.name), text }
     }
 
     /// Turns an adapter's error into a problem at the line of the [setting](Error::key) that the
-    /// error blames.
-    ///
-    /// Adapters that were written for an earlier release do not call `Error::with_key`. Their error
-    /// is reported at the first setting in `keys` whose name appears as a word in the message.
-    pub fn locate(&self, keys: &[&Key], error: &Error) -> Problem {
-        let text = error.chain();
-        let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-        let mut names = error.key().into_iter().chain(words);
-        match names.find(|name| keys.iter().any(|key| key.name == *name)) {
-            Some(key) => self.refuse(key, text.strip_prefix(&format!("{key}: ")).unwrap_or(&text)),
-            None => Problem { place: self.place, key: self.name.clone(), text },
+    /// error blames. If it blames no setting of this section, the problem is at its start.
+    pub fn locate(&self, error: &Error) -> Problem {
+        match error.key().filter(|name| self.keys.iter().any(|key| key.name == *name)) {
+            Some(key) => self.refuse(key, describe_without_key(error, key)),
+            None => Problem { place: self.place, key: self.name.clone(), text: error.to_notice() },
         }
     }
+
+    /// Works like [`locate`](Self::locate), and also finds a setting of the `nested` tables, which
+    /// the error blames by its path, such as `table[2].name`.
+    pub fn locate_among(&self, nested: &[Self], error: &Error) -> Problem {
+        let find = |entry: &Self| {
+            let path = error.key()?;
+            let own = entry.name.strip_prefix(&self.name)?.strip_prefix('.')?;
+            let key = path.strip_prefix(own)?.strip_prefix('.')?;
+            Some(entry.refuse(key, describe_without_key(error, path)))
+        };
+        nested.iter().find_map(find).unwrap_or_else(|| self.locate(error))
+    }
+}
+
+/// Returns the error without the leading name of its setting, which a [`Problem`] shows anyway.
+fn describe_without_key(error: &Error, key: &str) -> Notice {
+    let prefix = format!("{key}: ");
+    error.to_notice().map_problem(|text| text.strip_prefix(&prefix).unwrap_or(text).to_owned())
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use postrider_core::{Error, OnFailure, Result, Secret, Unroutable};
+use postrider_core::{ErrorKind, OnFailure, Result, Secret, Unroutable};
 
 use crate::units::to_millis;
 use crate::{Key, Shape, Value};
@@ -43,7 +43,7 @@ fn check_range(key: &Key, number: u64) -> Result<()> {
         return Ok(());
     }
     let text = key.describe_out_of_range(&key.format_number(number));
-    Err(Error::permanent(format!("{}: {text}", key.name)).with_key(key.name))
+    Err(text.prefixed(&format!("{}: ", key.name)).to_error(ErrorKind::Permanent).with_key(key.name))
 }
 
 /// Implements [`Setting`] for an enum: `choices!(Speed { Slow = "slow", Fast = "fast" })`.

@@ -22,7 +22,7 @@ use crate::{Key, Section};
 /// | `shape = Size` | a [`Shape`](crate::Shape) other than that of the type |
 /// | `comma_separated` | `"a, b"` and `["a", "b"]` mean the same |
 /// | `key = "url"` | a key other than the field's name |
-/// | `was = "timeout_ms"` | a former key: it works, with a warning; `config upgrade` rewrites it |
+/// | `templates` | the values of this table are templates over an event |
 /// | `flatten` | the field is a struct whose keys belong to the same section |
 /// | `skip` | the field is for Rust callers only |
 ///
@@ -74,9 +74,9 @@ pub struct SinkContext {
 
 /// The settings of one kind of `[[sink]]`.
 ///
-/// An error of these methods should name the wrong setting with `Error::with_key`, or start with
-/// that setting's name. The binary then reports the error at that setting's line. A setting named
-/// `timeout` is checked against the relay's `publish_timeout`.
+/// An error of these methods should name the wrong setting with `Error::with_key`. The binary then
+/// reports the error at that setting's line. A setting named `timeout` is checked against the
+/// relay's `publish_timeout`.
 pub trait SinkSettings: Settings {
     /// Builds the sink without connecting.
     ///

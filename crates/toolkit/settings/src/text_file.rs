@@ -5,6 +5,8 @@
 use std::io::{self, Read};
 use std::path::Path;
 
+use postrider_core::Error;
+
 use crate::Place;
 
 /// The size limit. The largest expected file is the system's CA bundle, with about 200 KiB.
@@ -68,8 +70,8 @@ fn mark_invalid(rest: &[u8]) -> Option<Option<char>> {
 /// If the file is unreadable, larger than 4 MiB, or not Unicode. The error does not name the path.
 pub fn read_text_file(path: &Path) -> io::Result<String> {
     let text = decode_text(&read_bytes(path)?).map_err(|Place { line, .. }| {
-        let text = format!("invalid UTF-8 in line {line}; save the file as UTF-8");
-        io::Error::new(io::ErrorKind::InvalidData, text)
+        let error = Error::permanent(format!("invalid UTF-8 in line {line}"));
+        io::Error::new(io::ErrorKind::InvalidData, error.with_remedy("save the file as UTF-8"))
     })?;
     Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }

@@ -5,6 +5,10 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use postrider_core::{Error, ErrorKind, Notice};
+
+use crate::advise;
+
 /// One millisecond, the unit in which the range of a duration is declared.
 pub const MS: u64 = 1;
 /// A second, in milliseconds.
@@ -38,22 +42,21 @@ pub fn to_millis(duration: Duration) -> u64 {
 ///
 /// # Errors
 /// A message that says why the text is not a duration, and how to write one.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    read_duration(text).map_err(|problem| format!("{text:?} {problem}"))
+pub fn parse_duration(text: &str) -> Result<Duration, Error> {
+    read_duration(text)
+        .map_err(|notice| notice.prefixed(&format!("{text:?} ")).to_error(ErrorKind::Permanent))
 }
 
 /// Works like [`parse_duration`], but the caller must put the text's name before the error.
-pub(crate) fn read_duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn read_duration(text: &str) -> Result<Duration, Notice> {
     let terms = match text.trim().strip_prefix('P').map(|iso| (iso, iso.split_once('T'))) {
         Some((_, Some((days, time)))) => format!("{days}{}", time.to_ascii_lowercase()),
         Some((days, None)) => days.to_owned(),
         None => text.trim().to_owned(),
     };
     add_terms(&terms).map(Duration::from_millis).map_err(|cause| {
-        format!(
-            "is not a duration: {cause}; write a number followed by ms, s, m, h, d or w, such as \
-             \"5s\""
-        )
+        let remedy = "write a number followed by ms, s, m, h, d or w, such as \"5s\"";
+        advise(format!("is not a duration: {cause}"), remedy)
     })
 }
 
@@ -119,12 +122,10 @@ fn multiply(number: &str, unit: u64) -> Result<(u64, bool), &'static str> {
 }
 
 /// Reads `64MiB`, `64Mi`, `1.5 GB`, `65536`. The caller must put the text's name before the error.
-pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_size(text: &str) -> Result<u64, Notice> {
     let bad = |cause: &str| {
-        format!(
-            "is not a size: {cause}; write a number followed by B, KiB, MiB or GiB, such as \
-             \"64MiB\""
-        )
+        let remedy = "write a number followed by B, KiB, MiB or GiB, such as \"64MiB\"";
+        advise(format!("is not a size: {cause}"), remedy)
     };
     let (number, unit, rest) = split_term(text.trim()).map_err(bad)?;
     let unit: u64 = match [unit, rest].concat().to_ascii_lowercase().as_str() {
@@ -168,10 +169,10 @@ mod tests {
     #[test]
     fn durations_read_back_as_they_are_shown() {
         for (text, ms) in [("0s", 0), ("100ms", 100), ("5s", 5_000), ("7d", 604_800_000)] {
-            assert_eq!(parse_duration(text), Ok(Duration::from_millis(ms)));
+            assert_eq!(parse_duration(text).ok(), Some(Duration::from_millis(ms)));
             assert_eq!(format_duration(Duration::from_millis(ms)), text);
         }
-        assert_eq!(parse_duration("1h30m"), Ok(Duration::from_secs(5_400)));
+        assert_eq!(parse_duration("1h30m").ok(), Some(Duration::from_secs(5_400)));
         for bad in ["", "5", "s", "5 wks ago", "-1s", "99999999999999999999d", "0.0001s"] {
             assert!(parse_duration(bad).is_err(), "{bad}");
         }
@@ -180,10 +181,10 @@ mod tests {
     #[test]
     fn typed_spellings_have_their_exact_values() {
         for text in ["1.5h", "90 Minutes", "1 hour, 30 mins", "PT1H30M", "5_400\u{a0}s", ".0625d"] {
-            assert_eq!(parse_duration(text), Ok(Duration::from_secs(5_400)), "{text}");
+            assert_eq!(parse_duration(text).ok(), Some(Duration::from_secs(5_400)), "{text}");
         }
         for text in ["2w", "14 days", "P14D"] {
-            assert_eq!(parse_duration(text).map(to_millis), Ok(14 * DAY), "{text}");
+            assert_eq!(parse_duration(text).map(to_millis).ok(), Some(14 * DAY), "{text}");
         }
         for (text, bytes) in [("1.5GB", 1_500_000_000), ("32Mi", 32 * MIB), ("0.1 KiB", 102)] {
             assert_eq!(parse_size(text), Ok(bytes), "{text}");
@@ -200,7 +201,7 @@ mod tests {
             ("1.000ms", "no decimals"),
             ("1h30", "unit is missing"),
         ] {
-            assert!(parse_duration(text).expect_err(text).contains(cause), "{text}");
+            assert!(parse_duration(text).expect_err(text).problem().contains(cause), "{text}");
         }
         for (text, cause) in [("32M", "1024s"), ("1,5GB", "thousands"), ("65.536", "no decimals")] {
             assert!(parse_size(text).expect_err(text).contains(cause), "{text}");

@@ -3,6 +3,9 @@
 //! Invariant: a `${NAME}` inside a variable's value is not replaced in turn, and the value is never
 //! part of an error.
 
+use postrider_core::Notice;
+
+use crate::advise;
 use crate::quoting::quote;
 
 /// The placeholders of a sink's templates. `${topic}` is not a variable, but a dollar sign followed
@@ -54,8 +57,8 @@ fn outline(parts: &[Part<'_>]) -> String {
 pub(crate) fn fill_in(
     key: &str,
     text: &str,
-    read: &dyn Fn(&str) -> Result<String, String>,
-) -> Result<String, String> {
+    read: &dyn Fn(&str) -> Result<String, Notice>,
+) -> Result<String, Notice> {
     let parts = split(text);
     let mut filled = String::new();
     let mut before = String::new();
@@ -71,19 +74,22 @@ pub(crate) fn fill_in(
         let escape = "write $${ for a literal ${";
         let value = match rest.strip_prefix(":-").filter(|default| !default.contains('{')) {
             Some(default) => read(name).unwrap_or_else(|_| default.to_owned()),
-            None if rest.is_empty() => read(name).map_err(|text| format!("{text}; {escape}"))?,
+            None if rest.is_empty() => read(name).map_err(|unset| {
+                let remedies = Vec::from_iter(unset.remedy().into_iter().chain([escape]));
+                advise(unset.problem(), remedies.join("; "))
+            })?,
             None => {
-                return Err(format!(
-                    "only ${{NAME}} and ${{NAME:-default without braces}} are filled in; {escape}"
-                ));
+                let problem = "only ${NAME} and ${NAME:-default without braces} are filled in";
+                return Err(advise(problem, escape));
             }
         };
         let value = value.trim_end_matches(['\r', '\n']);
         filled += &quote(key, &before, value, &outline(&parts[index + 1..])).ok_or_else(|| {
-            format!(
+            let problem = format!(
                 "environment variable {name} has a character that would end its part of the \
-                 connection string; let the variable hold that whole part"
-            )
+                 connection string"
+            );
+            advise(problem, "let the variable hold that whole part")
         })?;
         // A variable at the start of the text may hold a URL's scheme, which decides how later
         // variables are quoted.
@@ -96,13 +102,13 @@ pub(crate) fn fill_in(
 mod tests {
     use super::*;
 
-    fn fill(key: &str, text: &str) -> Result<String, String> {
+    fn fill(key: &str, text: &str) -> Result<String, Notice> {
         fill_in(key, text, &|name| match name {
             "A" | "lower" => Ok("a/b\r\n".to_owned()),
             "BASE" => Ok("https://h:1".to_owned()),
             "AGAIN" => Ok("${A}".to_owned()),
             "PW" => Ok(r"p@%;' }\".to_owned()),
-            _ => Err(format!("{name} is not set")),
+            _ => Err(format!("{name} is not set").into()),
         })
     }
 

@@ -22,7 +22,6 @@ pub struct TlsConfig {
     /// PEM file with the private key of `client_certificate_file`.
     pub client_key_file: Option<PathBuf>,
     /// Allows connections without TLS to hosts other than loopback.
-    #[setting(was = "allow_http")]
     pub allow_plain: bool,
 }
 

@@ -103,7 +103,7 @@ impl<T: Reload> Reloading<T> {
                 tracing::warn!(
                     event = "secret_reload_failed",
                     adapter = T::ADAPTER,
-                    error = error.text,
+                    error = &**error,
                     code = error.code_id(),
                     "cannot reload a secret or certificate; keeping the previous one"
                 );

@@ -1,4 +1,4 @@
-//! Lists of texts, lists of tables and former keys, read from TOML.
+//! Lists of texts, lists of tables, unknown keys and located errors, read from TOML.
 //!
 //! Invariant: no test reads the environment or a file.
 
@@ -7,8 +7,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use postrider_core::Secret;
-use postrider_settings::units::{HOUR, MIB, SECOND};
+use postrider_core::Error;
 use postrider_settings::{
     Lookup, Place, Reader, Section, Setting, Settings, Shape, TableKeys, Value, from_toml,
 };
@@ -88,55 +87,56 @@ fn the_attribute_alone_makes_a_text_with_commas_a_list() {
     }
 }
 
-/// Keys with former names.
+/// Keys that are easy to confuse.
 #[derive(Debug, Settings)]
-struct Renamed {
-    /// A secret.
-    #[setting(required, was = "pass")]
-    password: Secret,
-    /// A time that was a number of seconds.
-    #[setting(range = SECOND..=HOUR, was = "age_seconds")]
-    age: Option<Duration>,
+#[non_exhaustive]
+pub struct Alike {
+    /// A time.
+    pub timeout: Option<Duration>,
+    /// Another time.
+    pub rotate_age: Option<Duration>,
     /// A size.
-    #[setting(shape = Size, range = 1..=MIB, was = "size_bytes")]
-    size: Option<u64>,
+    #[setting(shape = Size)]
+    pub rotate_size: Option<u64>,
+    /// A switch.
+    pub allow_plain: bool,
 }
 
 #[test]
-fn a_former_key_is_read_in_its_own_unit_and_its_warning_shows_no_secret() {
-    let text = "size_bytes = '2KiB'\n  age_seconds = 120\npass = 'hunter2'";
-    let read: Renamed = from_toml(text).expect("valid");
-    assert_eq!(read.password.expose(), "hunter2");
-    assert_eq!((read.age, read.size), (Some(Duration::from_secs(120)), Some(2_048)));
-
-    let mut reader = Reader::new(text, Path::new("a.toml"), Lookup::Leave);
-    let table = reader.parse().expect("TOML");
-    reader.read_section("sink", Place::START, &table, Renamed::keys());
-    let expected = [
-        ("1:1: sink.size_bytes", "size = \"2KiB\""),
-        ("2:3: sink.age_seconds", "age = \"2m\""),
-        ("3:1: sink.pass", "password"),
-    ];
-    let warnings = reader.describe_former_keys();
-    assert_eq!(warnings.len(), expected.len());
-    for (warning, (old, new)) in warnings.iter().zip(expected) {
-        let start = format!("a.toml:{old}: was renamed, but still works; write {new}, or");
-        assert!(warning.starts_with(&start), "{warning}");
+fn an_unknown_key_is_refused_at_its_place_with_the_key_that_was_meant() {
+    for (given, remedy) in [
+        ("timeout_ms", r#"did you mean "timeout"?"#),
+        ("rotate_seconds", r#"did you mean "rotate_age"?"#),
+        ("rotate_bytes", r#"did you mean "rotate_size"?"#),
+        ("allow_http", r#"did you mean "allow_plain"?"#),
+        ("rotate_whenever", r#"did you mean "rotate_age" or "rotate_size"?"#),
+        ("colour", "the valid keys are timeout, rotate_age, rotate_size, allow_plain"),
+    ] {
+        let problems = from_toml::<Alike>(&format!("\n  {given} = 1")).expect_err(given);
+        let [problem] = problems.list() else { panic!("{problems}") };
+        assert_eq!(problem.place, Some(Place { line: 2, column: 3 }));
+        assert_eq!((problem.text.problem(), problem.text.remedy()), ("unknown key", Some(remedy)));
     }
 }
 
+fn read<T: Settings>(name: &str, text: &str) -> Section {
+    let mut reader = Reader::new(text, Path::new("a.toml"), Lookup::Leave);
+    let table = reader.parse().expect("TOML");
+    reader.read_section(name, Place::START, &table, T::keys())
+}
+
 #[test]
-fn a_former_key_keeps_its_type_and_range_and_excludes_the_new_one() {
-    for (text, problem) in [
-        ("age_seconds = 0", "1:15: settings.age_seconds: 0 is out of range; use 1 to 3600"),
-        ("age_seconds = 3601", "3601 is out of range"),
-        ("age_seconds = -1", "-1 is out of range"),
-        ("age_seconds = '5s'", "write a whole number from 1 to 3600, or rename the key to age"),
-        ("size_bytes = '2MiB'", "settings.size_bytes: \"2MiB\" is out of range"),
-        ("age = '1s'\nage_seconds = 1", "2:1: settings.age_seconds: this key is now called age"),
+fn an_error_is_located_by_its_key_and_never_by_its_words() {
+    let section = read::<Alike>("source", "\ntimeout = '1s'");
+    let nested = [1, 10].map(|at| read::<Entry>(&format!("source.table[{at}]"), "\n\nname = 'a'"));
+    for (error, key, line, text) in [
+        (Error::for_setting("timeout", "is odd"), "source.timeout", 2, "is odd"),
+        (Error::permanent("timeout: is odd"), "source", 1, "timeout: is odd"),
+        (Error::for_setting("table[10].name", "is odd"), "source.table[10].name", 3, "is odd"),
+        (Error::permanent("table[1].name: is odd"), "source", 1, "table[1].name: is odd"),
     ] {
-        let problems = from_toml::<Renamed>(&format!("{text}\npass = 'a'")).expect_err(text);
-        assert_eq!(problems.list().len(), 1, "{problems}");
-        assert!(problems.to_string().contains(problem), "{problem}: {problems}");
+        let problem = section.locate_among(&nested, &error.with_remedy("change it"));
+        assert_eq!((&*problem.key, problem.place.map(|place| place.line)), (key, Some(line)));
+        assert_eq!((problem.text.problem(), problem.text.remedy()), (text, Some("change it")));
     }
 }

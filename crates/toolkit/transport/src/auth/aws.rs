@@ -65,7 +65,8 @@ pub(super) async fn fetch(config: &AuthConfig, audience: &Audience) -> Result<Ac
         .or_else(ProfileFileRegionProvider::builder().configure(&providers).build())
         .or_else(ImdsRegionProvider::builder().configure(&providers).build());
     let region = regions.region().await;
-    let region = region.ok_or_else(|| refusal_error("the AWS region is unknown; set `region`"))?;
+    let region = region
+        .ok_or_else(|| refusal_error("the AWS region is unknown").with_remedy("set `region`"))?;
     let chain = DefaultCredentialsChain::builder().configure(providers).region(region.clone());
     let keys = chain.build().await.provide_credentials().await;
     let keys = keys.map_err(|error| convert_error(&error, exchange.take_failure()))?;
@@ -95,13 +96,16 @@ fn configure_providers(exchange: Exchange) -> ProviderConfig {
 }
 
 fn convert_error(error: &CredentialsError, failure: Option<Error>) -> Error {
-    let none = "no AWS credentials were found; give the process a role, or set AWS_PROFILE";
+    let none = "no AWS credentials were found";
+    let remedy = "give the process a role, or set AWS_PROFILE";
     let causes = Vec::from_iter(list_causes(error).map(ToString::to_string));
     let message = format!("AWS: {}", quote_safely(&causes.join(": "), ""));
     match (error, failure) {
-        (CredentialsError::CredentialsNotLoaded(_), None) => refusal_error(none),
+        (CredentialsError::CredentialsNotLoaded(_), None) => {
+            refusal_error(none).with_remedy(remedy)
+        }
         (CredentialsError::CredentialsNotLoaded(_), Some(failure)) => {
-            Error::new(failure.kind(), none).with_source(failure)
+            Error::new(failure.kind(), none).with_remedy(remedy).with_source(failure)
         }
         (_, Some(failure)) => failure,
         (CredentialsError::InvalidConfiguration(_), None) => refusal_error(message),

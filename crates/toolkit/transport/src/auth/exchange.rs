@@ -104,9 +104,8 @@ impl Exchange {
         *response.headers_mut() = answer.headers().clone();
         while let Some(part) = answer.chunk().await.map_err(failed)? {
             if response.body().len() + part.len() > MAX_BODY_BYTES {
-                return Err(outage_error(format!(
-                    "the response of {host} is longer than 1 MiB; check the token service's address"
-                )));
+                return Err(outage_error(format!("the response of {host} is longer than 1 MiB"))
+                    .with_remedy("check the token service's address"));
             }
             response.body_mut().extend_from_slice(&part);
         }

@@ -25,9 +25,12 @@ const FORMS: &str = "it must be one line with the token, or JSON with access_tok
 /// file may start later or be in the middle of a write.
 pub(super) async fn read_file(path: PathBuf) -> Result<AccessToken> {
     let text = tokio::task::spawn_blocking(move || read_value_file(&path)).await;
-    let text = text.unwrap_or_else(|cause| Err(cause.to_string()));
-    let text = text.map_err(|cause| outage_error(format!("token_file: {cause}")))?;
-    parse(&text).ok_or_else(|| outage_error(format!("token_file: the file is no token; {FORMS}")))
+    let text = text.unwrap_or_else(|cause| Err(cause.to_string().into()));
+    let text = text.map_err(|cause| {
+        outage_error(format!("token_file: {}", cause.problem()))
+            .with_remedy(cause.remedy().unwrap_or_default())
+    })?;
+    parse(&text).ok_or_else(|| outage_error("token_file: the file is no token").with_remedy(FORMS))
 }
 
 pub(super) async fn run_command(words: &[String]) -> Result<AccessToken> {
@@ -40,9 +43,8 @@ pub(super) async fn run_command(words: &[String]) -> Result<AccessToken> {
     let mut child = command.kill_on_drop(true).spawn().map_err(|cause| {
         let text = format!("token_command: cannot start {name} ({cause})");
         match cause.kind() {
-            io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied => refusal_error(format!(
-                "{text}; name a program, and give each argument as a string of its own"
-            )),
+            io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied => refusal_error(text)
+                .with_remedy("name a program, and give each argument as a string of its own"),
             _ => outage_error(text),
         }
     })?;
@@ -59,7 +61,7 @@ pub(super) async fn run_command(words: &[String]) -> Result<AccessToken> {
         return Err(if is_temporary { outage_error(text) } else { refusal_error(text) });
     }
     parse(&stdout).ok_or_else(|| {
-        refusal_error(format!("token_command: the output of {name} is no token; {FORMS}"))
+        refusal_error(format!("token_command: the output of {name} is no token")).with_remedy(FORMS)
     })
 }
 

@@ -42,8 +42,9 @@ async fn request_token(
     let response = exchange.send(request).await?;
     exchange.take_failure().map_or(Ok(()), Err)?;
     let answer = serde_json::from_slice(response.body()).unwrap_or_default();
-    let (token, end) = AccessToken::from_json(&answer)
-        .ok_or_else(|| outage_error("the response has no access_token; check token_url"))?;
+    let (token, end) = AccessToken::from_json(&answer).ok_or_else(|| {
+        outage_error("the response has no access_token").with_remedy("check token_url")
+    })?;
     // `expires_in` takes precedence over the expiry inside the token, because it is right even if
     // this host's clock is wrong.
     Ok(AccessToken { expires_at: end.or(token.expires_at), ..token })

@@ -78,9 +78,10 @@ async fn fetch(config: &AuthConfig, audience: &Audience) -> Result<AccessToken> 
     // which may hold secrets.
     let fetched = fetched.with_subscriber(tracing::Dispatch::none());
     let result = match tokio::time::timeout(FETCH_TIMEOUT, fetched).await {
-        Ok(Ok(token)) if token.time_left() == Some(Duration::ZERO) => Err(outage_error(
-            "the newest token has expired; check what renews it, and this host's clock",
-        )),
+        Ok(Ok(token)) if token.time_left() == Some(Duration::ZERO) => {
+            Err(outage_error("the newest token has expired")
+                .with_remedy("check what renews it, and this host's clock"))
+        }
         Ok(result) => result,
         Err(_) => Err(outage_error(format!("no answer within {FETCH_TIMEOUT:?}"))),
     };
