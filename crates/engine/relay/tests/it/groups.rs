@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use postrider_conformance::samples::{consumer, event, group, relay as relay_id};
 use postrider_core::{
-    Acquired, Clock, ConsumerName, Duty, DutyTurn, ErrorKind, LaterEvents, Leases, PartitionId,
-    Position, Reader, Result, RetentionPolicy, Source, StartFrom,
+    Acquired, Checkpoints, Clock, ConsumerName, Duty, DutyTurn, ErrorKind, HeldLease, LaterEvents,
+    Leases, PartitionId, Position, Reader, Result, RetentionPolicy, Source, StartFrom,
 };
 use postrider_relay::{Relay, Retain, SinkOptions};
 use postrider_sink_memory::{Fault, MemorySink};

@@ -134,6 +134,20 @@ async fn a_running_sinks_new_filter_applies_to_later_events() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_running_sinks_new_rate_applies_and_repeats_nothing() {
+    let fixture = Fixture::new(1);
+    let relay = build_on(&fixture, Arc::new(fixture.store.clone()), "a", limit(10));
+    let sinks = relay.sinks();
+    let _relay = start(relay);
+    fixture.append_dealt(2_000, 200);
+    sleep(SECOND * 2).await;
+    let sink = sinks.find(&consumer(SINK)).expect("it runs");
+    sinks.replace(vec![(limit(40), sink)]).await.expect("works");
+    assert_rate(&fixture, 40).await;
+    assert_eq!(fixture.count_duplicates(), 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn three_relays_hold_one_rate_whether_one_partition_is_busy_or_all() {
     for (rate, keys) in [(2, 60), (100, 60), (100, 1), (600, 200)] {
         let fixture = Fixture::new(6);
