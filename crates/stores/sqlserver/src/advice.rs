@@ -3,7 +3,8 @@
 //! Invariant: a bad setting gives a warning here, never an error. The statement that depends on the
 //! setting fails by itself.
 
-use postrider_core::Result;
+use postrider_core::store::Advice;
+use postrider_core::{Notice, Result};
 
 use crate::SqlServerStore;
 use crate::row::get_number;
@@ -14,48 +15,43 @@ const MIN_COMPATIBILITY: i64 = 130;
 const ACTION: &str = "read the database's settings";
 
 const NO_SNAPSHOTS: &str = "READ_COMMITTED_SNAPSHOT is off, so an open write transaction can \
-     block reading for up to statement_timeout; run ALTER DATABASE … SET \
-     READ_COMMITTED_SNAPSHOT ON";
-const PUBLIC_LOCKS: &str = "any database user can take the outbox's application locks, which \
-     blocks appends and delivery. Stop all writers and relays, then run EXEC \
+     block reading for up to statement_timeout";
+const PUBLIC_LOCKS: &str =
+    "any database user can take the outbox's application locks, which blocks appends and delivery";
+const PROTECT_LOCKS: &str = "stop all writers and relays, then run EXEC \
      [changefeed].[protect_locks] as the database owner (not available on Babelfish)";
 
 impl SqlServerStore {
-    /// Returns the settings that keep appends and the relay from working: one sentence each, with
-    /// the remedy.
+    /// Returns the settings that keep appends and the relay from working, and those that are less
+    /// safe than they could be.
     ///
     /// # Errors
     /// If the query fails.
-    pub async fn warnings(&self) -> Result<Vec<String>> {
+    pub async fn read_advice(&self) -> Result<Advice> {
         let rows = self.select(ACTION, sql::ADVICE, &[]).await?;
-        let level = rows.first().map(|row| get_number(row, 1, "compatibility")).transpose()?;
-        let low = level.filter(|level| *level < MIN_COMPATIBILITY);
-        Ok(Vec::from_iter(low.map(describe_low_level)))
-    }
-
-    /// Returns the settings that are less safe than they could be: one sentence each, with the
-    /// remedy.
-    ///
-    /// # Errors
-    /// If the query fails.
-    pub async fn weaker(&self) -> Result<Vec<String>> {
-        let rows = self.select(ACTION, sql::ADVICE, &[]).await?;
-        let Some(row) = rows.first() else { return Ok(Vec::new()) };
-        let mut findings = Vec::new();
+        let mut advice = Advice::default();
+        let Some(row) = rows.first() else { return Ok(advice) };
+        let level = get_number(row, 1, "compatibility")?;
+        if level < MIN_COMPATIBILITY {
+            advice.attention.push(describe_low_level(level));
+        }
         if get_number(row, 0, "snapshots")? == 0 {
-            findings.push(NO_SNAPSHOTS.to_owned());
+            let remedy = "run ALTER DATABASE … SET READ_COMMITTED_SNAPSHOT ON";
+            advice.weaker.push(Notice::new(None, NO_SNAPSHOTS).with_remedy(remedy));
         }
         if get_number(row, 2, "public_locks")? != 0 {
-            findings.push(self.inner.names.fill(PUBLIC_LOCKS));
+            let remedy = self.inner.names.fill(PROTECT_LOCKS);
+            advice.weaker.push(Notice::new(None, PUBLIC_LOCKS).with_remedy(remedy));
         }
-        Ok(findings)
+        Ok(advice)
     }
 }
 
-fn describe_low_level(level: i64) -> String {
-    format!(
+fn describe_low_level(level: i64) -> Notice {
+    let problem = format!(
         "the database's compatibility level is {level}, but appends and leases need \
-         {MIN_COMPATIBILITY} (SQL Server 2016) or above; run ALTER DATABASE … SET \
-         COMPATIBILITY_LEVEL = {MIN_COMPATIBILITY}"
-    )
+         {MIN_COMPATIBILITY} (SQL Server 2016) or above"
+    );
+    let remedy = format!("run ALTER DATABASE … SET COMPATIBILITY_LEVEL = {MIN_COMPATIBILITY}");
+    Notice::new(None, problem).with_remedy(remedy)
 }

@@ -305,9 +305,9 @@ fn append_error(error: DriverError, on_duplicate: OnDuplicate) -> Error {
         }
         // The other transaction inserted the id after the procedure had checked for known ids.
         OnDuplicate::Ignore => Error::transient(format!(
-            "{ACTION}: another transaction appended an event with this id at the same time; retry \
-             the transaction"
-        )),
+            "{ACTION}: another transaction appended an event with this id at the same time"
+        ))
+        .with_remedy("retry the transaction"),
     }
 }
 

@@ -86,17 +86,6 @@ impl Checkpoints for SqlServerStore {
         to: &Position,
         tally: Tally,
     ) -> Result<()> {
-        self.advance_filtered(lease, consumer, to, tally, 0).await
-    }
-
-    async fn advance_filtered(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        to: &Position,
-        tally: Tally,
-        filtered: u64,
-    ) -> Result<()> {
         to.to_ulid()?;
         check_no_trailing_space("consumer", consumer.as_str())?;
         let LeaseKey { group, partition, holder, epoch } = LeaseKey::from_lease(lease);
@@ -109,7 +98,7 @@ impl Checkpoints for SqlServerStore {
             &consumer.as_str(),
             &to.as_bytes(),
             &published,
-            &to_i64(filtered),
+            &to_i64(tally.filtered),
         ];
         let row = self.read_row("move the checkpoint", sql::CHECKPOINT_ADVANCE, &params).await?;
         if get_number(&row, 0, "moved")? == 0 {
@@ -127,10 +116,10 @@ impl Checkpoints for SqlServerStore {
         let Some(Advance { lease: first, .. }) = advances.first() else { return Ok(Vec::new()) };
         let mut positions = Vec::with_capacity(16 * advances.len());
         let mut moves = Vec::with_capacity(advances.len());
-        for (place, Advance { lease, to, tally, filtered }) in advances.iter().enumerate() {
+        for (place, Advance { lease, to, tally }) in advances.iter().enumerate() {
             positions.extend(to.to_ulid()?.to_bytes());
             let LeaseKey { partition, epoch, .. } = LeaseKey::from_lease(lease);
-            let [published, filtered] = [tally.published, *filtered].map(to_i64);
+            let [published, filtered] = [tally.published, tally.filtered].map(to_i64);
             moves.push(MoveRow { place, partition, epoch, published, filtered });
         }
         let moves = serde_json::to_string(&moves).expect("texts always serialise");

@@ -104,15 +104,6 @@ impl SqlServerConfig {
         self.parse_address().map(drop)
     }
 
-    /// Returns one sentence for each way in which `url` skips the check of the server's
-    /// certificate. Each starts with `url: ` and ends with the remedy.
-    pub fn list_weak_settings(&self) -> Vec<String> {
-        let is_weak = self.parse_address().is_ok_and(|address| address.any_certificate);
-        let text = "url: TrustServerCertificate accepts any certificate, so a fake server could \
-             steal the password; remove TrustServerCertificate and set ca_file";
-        is_weak.then(|| text.to_owned()).into_iter().collect()
-    }
-
     /// Returns the source of tokens, unless the login uses a password.
     pub(crate) fn build_tokens(&self) -> Result<Option<Arc<dyn AccessTokens>>> {
         if self.access_tokens.is_some() || self.auth == Auth::Sql {

@@ -4,7 +4,7 @@
 //! were found in the outbox.
 
 use postrider_core::store::{RowDecoder, encode_headers, split_by_bytes, to_i64};
-use postrider_core::{AttemptLog, DeadLetter, Key, NewDeadLetter, Result, key_hash};
+use postrider_core::{DeadLetter, Key, NewDeadLetter, Result, key_hash};
 use serde::Serialize;
 use tiberius::Row;
 use uuid::Uuid;
@@ -44,19 +44,15 @@ pub(crate) struct ParkStatement {
 impl ParkStatement {
     /// Splits the dead letters into as few statements as their payloads allow, in order. Returns
     /// one statement even for no dead letters.
-    pub(crate) fn build_all(letters: &[NewDeadLetter], logs: &[AttemptLog]) -> Result<Vec<Self>> {
-        let mut logs = logs.iter();
+    pub(crate) fn build_all(letters: &[NewDeadLetter]) -> Result<Vec<Self>> {
         if letters.is_empty() {
-            return Ok(vec![Self::build(letters, &mut logs)?]);
+            return Ok(vec![Self::build(letters)?]);
         }
         let parts = split_by_bytes(letters, MAX_STATEMENT_BYTES, |new| new.entry.payload().len());
-        parts.into_iter().map(|part| Self::build(part, &mut logs)).collect()
+        parts.into_iter().map(Self::build).collect()
     }
 
-    fn build(
-        letters: &[NewDeadLetter],
-        logs: &mut std::slice::Iter<'_, AttemptLog>,
-    ) -> Result<Self> {
+    fn build(letters: &[NewDeadLetter]) -> Result<Self> {
         let mut payloads = Vec::new();
         let mut positions = Vec::new();
         let mut rows = Vec::with_capacity(letters.len());
@@ -80,7 +76,7 @@ impl ParkStatement {
                 d: event.and_then(|event| encode_headers(event.headers())),
                 o: payloads.len(),
                 l: entry.payload().len(),
-                g: logs.next().and_then(AttemptLog::encode),
+                g: letter.log.encode(),
             });
             payloads.extend_from_slice(entry.payload());
         }

@@ -78,23 +78,6 @@ impl SqlServerStore {
         let row = self.read_row(action, sql::DEAD_LETTER_TRANSIT, &params).await?;
         Ok(get_number(&row, 0, "changed")?.unsigned_abs())
     }
-
-    async fn remove_delivered(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        ids: &[DeadLetterId],
-        counted_by: CountedBy,
-    ) -> Result<()> {
-        let is_counted = i32::from(counted_by == CountedBy::Removal);
-        let LeaseKey { group, partition, holder, epoch } = LeaseKey::from_lease(lease);
-        let ids = encode_ids(ids);
-        let params: [Param<'_>; 7] =
-            [&group, &partition, &holder, &epoch, &consumer.as_str(), &ids, &is_counted];
-        self.run("remove the delivered dead letters", sql::DEAD_LETTER_RESOLVE, &params)
-            .await
-            .map(drop)
-    }
 }
 
 #[async_trait]
@@ -105,23 +88,12 @@ impl DeadLetters for SqlServerStore {
         consumer: &ConsumerName,
         letters: &[NewDeadLetter],
     ) -> Result<u64> {
-        self.park_with_logs(lease, consumer, letters, &[]).await
-    }
-
-    async fn park_with_logs(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        letters: &[NewDeadLetter],
-        logs: &[AttemptLog],
-    ) -> Result<u64> {
         check_no_trailing_space("consumer", consumer.as_str())?;
         let LeaseKey { group, partition, holder, epoch } = LeaseKey::from_lease(lease);
         let consumer = consumer.as_str();
         let mut added = 0;
         // The dead letters of one batch of the relay always fit into one statement.
-        for ParkStatement { json, payloads, positions } in ParkStatement::build_all(letters, logs)?
-        {
+        for ParkStatement { json, payloads, positions } in ParkStatement::build_all(letters)? {
             let params: [Param<'_>; 8] =
                 [&group, &partition, &holder, &epoch, &consumer, &json, &payloads, &positions];
             let row = self.read_row("park dead letters", sql::DEAD_LETTER_PARK, &params).await?;
@@ -164,16 +136,16 @@ impl DeadLetters for SqlServerStore {
         Ok(get_number(&row, 0, "letters")?.unsigned_abs())
     }
 
-    async fn released_after(
+    async fn released(
         &self,
         consumer: &ConsumerName,
         partition: &PartitionId,
-        after: DeadLetterId,
+        after: Option<DeadLetterId>,
         limit: BatchLimit,
     ) -> Result<Vec<DeadLetter>> {
         let most = to_i64(limit.records.max(1));
         let bytes = to_i64(limit.bytes);
-        let after = to_i64(after.get());
+        let after = to_i64(after.map_or(0, DeadLetterId::get));
         let params: [Param<'_>; 5] =
             [&consumer.as_str(), &partition.as_str(), &most, &bytes, &after];
         let action = "read the dead letters that are ready to be sent";
@@ -190,32 +162,19 @@ impl DeadLetters for SqlServerStore {
         lease: &HeldLease,
         consumer: &ConsumerName,
         ids: &[DeadLetterId],
+        counted_by: CountedBy,
     ) -> Result<()> {
-        self.remove_delivered(lease, consumer, ids, CountedBy::Removal).await
-    }
-
-    async fn resolve_uncounted(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        ids: &[DeadLetterId],
-    ) -> Result<u64> {
-        self.remove_delivered(lease, consumer, ids, CountedBy::Checkpoint).await?;
-        Ok(ids.len() as u64)
+        let is_counted = i32::from(counted_by == CountedBy::Removal);
+        let LeaseKey { group, partition, holder, epoch } = LeaseKey::from_lease(lease);
+        let ids = encode_ids(ids);
+        let params: [Param<'_>; 7] =
+            [&group, &partition, &holder, &epoch, &consumer.as_str(), &ids, &is_counted];
+        self.run("remove the delivered dead letters", sql::DEAD_LETTER_RESOLVE, &params)
+            .await
+            .map(drop)
     }
 
     async fn refuse(
-        &self,
-        lease: &HeldLease,
-        id: DeadLetterId,
-        state: DeadLetterState,
-        reason: &str,
-        attempts: u32,
-    ) -> Result<()> {
-        self.refuse_with_log(lease, id, state, reason, attempts, &AttemptLog::default()).await
-    }
-
-    async fn refuse_with_log(
         &self,
         lease: &HeldLease,
         id: DeadLetterId,
@@ -271,6 +230,13 @@ impl DeadLetters for SqlServerStore {
         let params = wanted.params(&[&after, &limit]);
         let read = self.select("list the dead letters", sql::DEAD_LETTER_LIST, &params);
         decode_dead_letters(&AnswerSize::Unbounded.apply_to(read).await?)
+    }
+
+    async fn count(&self, filter: &DeadLetterFilter) -> Result<u64> {
+        let wanted = FilterParams::from_filter(filter);
+        let params = wanted.params(&[]);
+        let row = self.read_row("count the dead letters", sql::DEAD_LETTER_COUNT, &params).await?;
+        Ok(get_number(&row, 0, "letters")?.unsigned_abs())
     }
 
     async fn requeue(&self, filter: &DeadLetterFilter) -> Result<u64> {

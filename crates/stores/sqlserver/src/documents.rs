@@ -168,8 +168,9 @@ fn decode_outcome(
     let code = get_number(outcome_row, 0, "outcome")?;
     if code == outcome::LOCK_REFUSED {
         return Err(Error::transient(format!(
-            "{ACTION}: timed out waiting for another commit with the same partition key; try again"
+            "{ACTION}: timed out waiting for another commit with the same partition key"
         ))
+        .with_remedy("try again")
         .into());
     }
     if code != outcome::SUCCEEDED {

@@ -22,109 +22,116 @@ const FATAL_CLASS: u8 = 20;
 /// space.
 const RESOURCE_CLASS: u8 = 17;
 
-/// Returns the error kind and the remedy for an error number.
-fn classify(number: u32) -> Option<(ErrorKind, &'static str)> {
+/// What is wrong, and the remedy, which may be empty.
+type Explanation = (&'static str, &'static str);
+
+/// Returns the error kind and the explanation for an error number.
+fn classify(number: u32) -> Option<(ErrorKind, Explanation)> {
     use ErrorKind::{Corrupt, Permanent, Throttled, Transient, Unsupported};
     Some(match number {
         40501 | 10928 | 10929 | 10936 | 49918 | 49919 | 49920 => (
             Throttled { retry_after: None },
-            "Azure SQL is busy, or the database has reached a resource limit; try again",
+            ("Azure SQL is busy, or the database has reached a resource limit", "try again"),
         ),
-        195 | 10308 => (Unsupported, "this server lacks a feature that Postrider needs"),
+        195 | 10308 => (Unsupported, ("this server lacks a feature that Postrider needs", "")),
         605 | 823 | 824 | 829 | 3414 => (
             Corrupt,
-            "the database reports damaged data; stop the relay, check the server's disks, and \
-             restore a backup",
+            (
+                "the database reports damaged data",
+                "stop the relay, check the server's disks, and restore a backup",
+            ),
         ),
         _ => match explain_transient(number) {
-            Some(remedy) => (Transient, remedy),
+            Some(explanation) => (Transient, explanation),
             None => (Permanent, explain_permanent(number)?),
         },
     })
 }
 
 /// Explains the errors that go away by themselves.
-fn explain_transient(number: u32) -> Option<&'static str> {
+fn explain_transient(number: u32) -> Option<Explanation> {
     Some(match number {
-        DEADLOCK => "the transaction conflicted with another one; retry it from the start",
-        1222 => "timed out waiting for a lock; try again",
-        3960 | 3961 => "another transaction changed the row; retry the transaction",
-        1204 => "the server has run out of locks; try again later",
-        701 | 802 | 8645 | 8651 | 8657 => "the server is out of memory; try again later",
+        DEADLOCK => ("the transaction conflicted with another one", "retry it from the start"),
+        1222 => ("timed out waiting for a lock", "try again"),
+        3960 | 3961 => ("another transaction changed the row", "retry the transaction"),
+        1204 => ("the server has run out of locks", "try again later"),
+        701 | 802 | 8645 | 8651 | 8657 => ("the server is out of memory", "try again later"),
         1101 | 1105 | 9002 | 40544 => {
-            "the database or its log is full, so nothing was saved; free some space"
+            ("the database or its log is full, so nothing was saved", "free some space")
         }
-        9001 => "the database's transaction log is not available; check the server's error log",
-        596 | 10054 | 6005 | 6006 => "the server ended the session; try again",
-        17142 | 17187 | 17188 | 17197 => "the server is starting or stopping; try again",
+        9001 => ("the database's transaction log is not available", "check the server's error log"),
+        596 | 10054 | 6005 | 6006 => ("the server ended the session", "try again"),
+        17142 | 17187 | 17188 | 17197 => ("the server is starting or stopping", "try again"),
         17809 | 17810 | 17830 => {
-            "the server has reached its connection limit; lower the setting `connections`"
+            ("the server has reached its connection limit", "lower the setting `connections`")
         }
         921 | 922 | 926 | 927 | 942 | 952 => {
-            "the database is being recovered, restored or taken offline; try again"
+            ("the database is being recovered, restored or taken offline", "try again")
         }
         // Azure SQL also answers a login with this error during a failover, so it is retried.
-        4060 => {
-            "the database can't be opened; if no failover is in progress, check the database name \
-             and that the login has access to it"
-        }
-        2801 => "a procedure was upgraded while it ran; try again",
-        924 => "the database is in single-user mode; try again",
-        976 | 978 | 979 | 982 | 983 | 3906 => {
-            "the database is read-only on this server, which may be a secondary replica; wait for \
-             the failover, or connect to the primary or a listener"
-        }
-        40197 | 40143 | 40540 | 4221 => "Azure SQL had an error or a failover; try again",
-        40613 => "the database is not available at this moment; try again",
+        4060 => (
+            "the database can't be opened",
+            "if no failover is in progress, check the database name and that the login has \
+             access to it",
+        ),
+        2801 => ("a procedure was upgraded while it ran", "try again"),
+        924 => ("the database is in single-user mode", "try again"),
+        976 | 978 | 979 | 982 | 983 | 3906 => (
+            "the database is read-only on this server, which may be a secondary replica",
+            "wait for the failover, or connect to the primary or a listener",
+        ),
+        40197 | 40143 | 40540 | 4221 => ("Azure SQL had an error or a failover", "try again"),
+        40613 => ("the database is not available at this moment", "try again"),
         40549..=40553 => {
-            "Azure SQL ended the session because it used too many resources or ran too long"
+            ("Azure SQL ended the session because it used too many resources or ran too long", "")
         }
-        42108 | 42109 => "the database is paused, or is being resumed; try again",
+        42108 | 42109 => ("the database is paused, or is being resumed", "try again"),
         _ => return None,
     })
 }
 
 /// Explains the errors that need a change by an operator.
-fn explain_permanent(number: u32) -> Option<&'static str> {
+fn explain_permanent(number: u32) -> Option<Explanation> {
     Some(match number {
-        18456 | 40532 | 18452 | 18470 | 18486 => {
-            "the server refused the login; check the user, the password (or token) and the \
-             database"
-        }
-        18487 | 18488 => "the login's password has expired; change it",
+        18456 | 40532 | 18452 | 18470 | 18486 => (
+            "the server refused the login",
+            "check the user, the password (or token) and the database",
+        ),
+        18487 | 18488 => ("the login's password has expired", "change it"),
         40615 | 40914 => {
-            "the Azure SQL firewall blocks this client's address; add a firewall rule for it"
+            ("the Azure SQL firewall blocks this client's address", "add a firewall rule for it")
         }
-        911 => "the database does not exist; create it",
-        229 | 230 | 262 | 297 | 300 | 916 | 15247 | 15151 => {
-            "the login lacks a permission; a relay needs the role described in \
-             docs/stores/sqlserver.md, and `postrider init` needs permission to create a \
-             schema and tables"
-        }
-        208 | 207 | 2812 | 4121 => {
-            "a table, column or procedure is missing; run `postrider init`, or, if the relay reads \
-             a table of your own, correct its settings and restart"
-        }
+        911 => ("the database does not exist", "create it"),
+        229 | 230 | 262 | 297 | 300 | 916 | 15247 | 15151 => (
+            "the login lacks a permission",
+            "a relay needs the role described in docs/stores/sqlserver.md, and `postrider \
+             init` needs permission to create a schema and tables",
+        ),
+        208 | 207 | 2812 | 4121 => (
+            "a table, column or procedure is missing",
+            "run `postrider init`, or, if the relay reads a table of your own, correct its \
+             settings and restart",
+        ),
         // 2759 only says that CREATE SCHEMA failed, and follows the error with the cause.
-        2760 | 2759 => {
-            "the login lacks a permission for the schema; if its rights come from an Entra ID \
-             group, run CREATE USER [name] FROM EXTERNAL PROVIDER for it, or give the group a \
-             DEFAULT_SCHEMA"
-        }
-        2714 => {
-            "the schema already has an object with this name that does not belong to Postrider; \
-             choose another schema"
-        }
-        2627 | 2601 => "a value that must be unique already exists",
-        515 | 547 | 8152 | 2628 | 8115 | 245 | 8114 | 1946 => "the server refused the value",
+        2760 | 2759 => (
+            "the login lacks a permission for the schema",
+            "if its rights come from an Entra ID group, run CREATE USER [name] FROM EXTERNAL \
+             PROVIDER for it, or give the group a DEFAULT_SCHEMA",
+        ),
+        2714 => (
+            "the schema already has an object with this name that does not belong to Postrider",
+            "choose another schema",
+        ),
+        2627 | 2601 => ("a value that must be unique already exists", ""),
+        515 | 547 | 8152 | 2628 | 8115 | 245 | 8114 | 1946 => ("the server refused the value", ""),
         266 | 3902 | 3903 | 3930 => {
-            "the transaction has failed or has already ended; roll it back and start a new one"
+            ("the transaction has failed or has already ended", "roll it back and start a new one")
         }
         _ => return None,
     })
 }
 
-/// Returns the kind of an error that a procedure in `migrations/` throws.
+/// Returns the kind of an error that a procedure in `schema/` throws.
 /// The crate's README has the whole table.
 fn classify_thrown(number: u32) -> ErrorKind {
     match number {
@@ -136,7 +143,7 @@ fn classify_thrown(number: u32) -> ErrorKind {
 }
 
 /// Classifies by the English text, because Babelfish uses one number for many errors.
-fn classify_babelfish(text: &str) -> (ErrorKind, &'static str) {
+fn classify_babelfish(text: &str) -> (ErrorKind, Explanation) {
     let has_text = |part: &str| text.contains(part);
     let number = match () {
         () if has_text("lock timeout") => 1222,
@@ -144,20 +151,20 @@ fn classify_babelfish(text: &str) -> (ErrorKind, &'static str) {
         () if has_text("cache lookup failed") => 2801,
         () if has_text("permission denied") => 229,
         () if has_text("does not exist") || has_text("not found") => 208,
-        () => return (ErrorKind::Permanent, "the server refused the statement"),
+        () => return (ErrorKind::Permanent, ("the server refused the statement", "")),
     };
     classify(number).expect("rows of the tables above")
 }
 
-/// Returns the error kind and the remedy for an error of the server.
-fn classify_server_error(number: u32, class: u8, text: &str) -> (ErrorKind, &'static str) {
+/// Returns the error kind and the explanation for an error of the server.
+fn classify_server_error(number: u32, class: u8, text: &str) -> (ErrorKind, Explanation) {
     if number == BABELFISH {
         return classify_babelfish(text);
     }
     classify(number).unwrap_or(match class {
-        FATAL_CLASS.. => (ErrorKind::Transient, "the server ended the connection; try again"),
-        RESOURCE_CLASS.. => (ErrorKind::Transient, "the server is low on resources; try again"),
-        _ => (ErrorKind::Permanent, "the server refused the statement"),
+        FATAL_CLASS.. => (ErrorKind::Transient, ("the server ended the connection", "try again")),
+        RESOURCE_CLASS.. => (ErrorKind::Transient, ("the server is low on resources", "try again")),
+        _ => (ErrorKind::Permanent, ("the server refused the statement", "")),
     })
 }
 
@@ -181,16 +188,17 @@ fn describe_safely(token: &TokenError) -> String {
 
 /// Turns the driver's error into an [`Error`]; `action` is a verb and an object.
 pub fn sqlserver_error(action: &str, error: DriverError) -> Error {
-    let (kind, remedy) = match &error {
+    let (kind, (problem, remedy)) = match &error {
         DriverError::Server(token) if token.code() >= FIRST_THROWN && token.code() != BABELFISH => {
             // Our procedures raised it: the text says what is wrong, and what to do.
             let text = token.message().strip_prefix("changefeed: ").unwrap_or(token.message());
             return Error::new(classify_thrown(token.code()), format!("{action}: {text}"));
         }
         DriverError::Server(token) => {
-            let (kind, remedy) =
+            let (kind, (problem, remedy)) =
                 classify_server_error(token.code(), token.class(), token.message());
-            return Error::new(kind, format!("{action}: {remedy}"))
+            return Error::new(kind, format!("{action}: {problem}"))
+                .with_remedy(remedy)
                 .with_source(describe_safely(token));
         }
         DriverError::Io { kind, message } => classify_io_error(*kind, message),
@@ -199,7 +207,7 @@ pub fn sqlserver_error(action: &str, error: DriverError) -> Error {
             return no_tls_error(action).with_source(error);
         }
         DriverError::Protocol(_) | DriverError::Routing { .. } => {
-            (ErrorKind::Transient, "the connection failed; try again")
+            (ErrorKind::Transient, ("the connection failed", "try again"))
         }
         DriverError::Encoding(_)
         | DriverError::Conversion(_)
@@ -208,14 +216,12 @@ pub fn sqlserver_error(action: &str, error: DriverError) -> Error {
         | DriverError::ParseInt(_) => {
             // The driver's error repeats the value that it cannot decode. So it is not kept as the
             // cause.
-            return Error::corrupt(format!(
-                "{action}: a stored value has an unexpected format; check whether another program \
-                 writes to Postrider's tables"
-            ));
+            return Error::corrupt(format!("{action}: a stored value has an unexpected format"))
+                .with_remedy("check whether another program writes to Postrider's tables");
         }
-        _ => (ErrorKind::Permanent, "the SQL Server driver refused the value"),
+        _ => (ErrorKind::Permanent, ("the SQL Server driver refused the value", "")),
     };
-    Error::new(kind, format!("{action}: {remedy}")).with_source(error)
+    Error::new(kind, format!("{action}: {problem}")).with_remedy(remedy).with_source(error)
 }
 
 /// Returns [`sqlserver_error`] for a connection that could not be made, with the cause's code.
@@ -253,29 +259,32 @@ pub(crate) fn no_tls_error(action: &str) -> Error {
         .with_remedy("install a certificate on the server")
 }
 
-const REFUSED_TLS: &str = "the server's certificate is not trusted; set ca_file to its CA's \
-     certificate, or set HostNameInCertificate to the name in the certificate; a server that made \
-     its own certificate needs TrustServerCertificate=true, also with Encrypt=false";
+const REFUSED_TLS: Explanation = (
+    "the server's certificate is not trusted",
+    "set ca_file to its CA's certificate, or set HostNameInCertificate to the name in the \
+     certificate; a server that made its own certificate needs TrustServerCertificate=true, also \
+     with Encrypt=false",
+);
 
 /// Classifies network and TLS errors.
-fn classify_io_error(kind: IoErrorKind, message: &str) -> (ErrorKind, &'static str) {
+fn classify_io_error(kind: IoErrorKind, message: &str) -> (ErrorKind, Explanation) {
     use ErrorKind::{Permanent, Transient};
     match kind {
         IoErrorKind::ConnectionRefused => {
-            (Transient, "the connection was refused; is the server running?")
+            (Transient, ("the connection was refused", "is the server running?"))
         }
         IoErrorKind::TimedOut => {
-            (Transient, "no answer in time; check whether a firewall blocks the connection")
+            (Transient, ("no answer in time", "check whether a firewall blocks the connection"))
         }
         IoErrorKind::HostUnreachable | IoErrorKind::NetworkUnreachable => {
-            (Transient, "there is no route to the host; check the address and the network")
+            (Transient, ("there is no route to the host", "check the address and the network"))
         }
         IoErrorKind::PermissionDenied => {
-            (Transient, "the operating system denied the connection; check the local firewall")
+            (Transient, ("the operating system denied the connection", "check the local firewall"))
         }
         // The driver turns TLS errors into text, which is always in English.
         IoErrorKind::InvalidData if message.contains("certificate") => (Permanent, REFUSED_TLS),
-        _ => (Transient, "the connection failed; try again"),
+        _ => (Transient, ("the connection failed", "try again")),
     }
 }
 
@@ -371,7 +380,8 @@ mod tests {
     #[test]
     fn a_member_of_an_entra_group_gets_the_remedy_that_works() {
         for number in [2760, 2759] {
-            assert!(classify_server_error(number, 16, "").1.contains("FROM EXTERNAL PROVIDER"));
+            let (_, (_, remedy)) = classify_server_error(number, 16, "");
+            assert!(remedy.contains("FROM EXTERNAL PROVIDER"));
         }
     }
 

@@ -1,4 +1,4 @@
-//! Reads the feed. The procedures in `migrations/0001_changefeed.sql` give the events their
+//! Reads the feed. The procedures in `schema/feeds` give the events their
 //! positions.
 //!
 //! Invariant: the position of an empty page comes from the partition's state as it was read before

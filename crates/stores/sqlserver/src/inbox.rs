@@ -68,9 +68,10 @@ impl Outbox {
             sets.last().and_then(|set| set.first()).ok_or_else(|| short_answer_error(ACTION))?;
         match get_number(row, 0, "first_time")? {
             -1 => Err(Error::transient(format!(
-                "{ACTION}: timed out waiting for another transaction that handles the same event; \
-                 try again"
-            ))),
+                "{ACTION}: timed out waiting for another transaction that handles the same \
+                 event"
+            ))
+            .with_remedy("try again")),
             first => Ok(first == 1),
         }
     }

@@ -56,7 +56,7 @@ pub(crate) fn check_ignorable(keyword: &str, value: &str, can_show: bool) -> Res
     if WITHOUT_EFFECT.iter().flat_map(|words| words.split(' ')).any(|word| word == key) {
         return Ok(());
     }
-    let text = match (key.as_str(), fold_keyword(value).as_str()) {
+    let (problem, remedy) = match (key.as_str(), fold_keyword(value).as_str()) {
         ("integratedsecurity" | "trustedconnection", _) if parse_switch(value) == Some(false) => {
             return Ok(());
         }
@@ -64,27 +64,30 @@ pub(crate) fn check_ignorable(keyword: &str, value: &str, can_show: bool) -> Res
         | ("protocol", "tcp")
         | ("tlsmin", "1.0" | "1.1" | "1.2")
         | ("sslprotocol", "tls" | "tlsv1" | "tlsv1.1" | "tlsv1.2") => return Ok(()),
-        ("integratedsecurity" | "trustedconnection" | "authenticator", _) => {
-            "(Windows or Kerberos) is not supported; set User ID and Password for a SQL login, or \
-             set auth = \"entra\""
-        }
+        ("integratedsecurity" | "trustedconnection" | "authenticator", _) => (
+            "(Windows or Kerberos) is not supported",
+            "set User ID and Password for a SQL login, or set auth = \"entra\"",
+        ),
         ("applicationintent", _) => {
-            "asks for a read-only replica, but Postrider must write; remove it"
+            ("asks for a read-only replica, but Postrider must write", "remove it")
         }
         ("failoverpartner", _) => {
-            "(database mirroring) is not supported; connect to an availability group listener"
+            ("(database mirroring) is not supported", "connect to an availability group listener")
         }
-        ("truststore" | "truststorepassword" | "truststoretype", _) => {
-            "is for a key store of Java; remove it, export the certificates as PEM, and set ca_file"
-        }
+        ("truststore" | "truststorepassword" | "truststoretype", _) => (
+            "is for a key store of Java",
+            "remove it, export the certificates as PEM, and set ca_file",
+        ),
         ("tlsmin" | "sslprotocol", _) => {
-            "can't be enforced, because Postrider also accepts TLS 1.2; remove it"
+            ("can't be enforced, because Postrider also accepts TLS 1.2", "remove it")
         }
-        ("protocol", _) => "must be tcp",
-        ("dsn" | "filedsn", _) => "names a data source of ODBC; write its Server and Database here",
+        ("protocol", _) => ("must be tcp", ""),
+        ("dsn" | "filedsn", _) => {
+            ("names a data source of ODBC", "write its Server and Database here")
+        }
         _ => return Err(refuse_unknown(keyword, can_show)),
     };
-    Err(url_error(format!("{keyword} {text}")))
+    Err(url_error(format!("{keyword} {problem}")).with_remedy(remedy))
 }
 
 fn refuse_unknown(keyword: &str, can_show: bool) -> Error {

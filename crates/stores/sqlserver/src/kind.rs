@@ -7,9 +7,9 @@ use std::sync::LazyLock;
 use async_trait::async_trait;
 use postrider_adapter::text::escape;
 use postrider_adapter::{
-    AbortReason, Advice, Assumptions, Checklist, CodeGroups, Declare, Difference, Location,
-    Migration, OpenSource, Opening, Outcome, ProbeRequest, Remover, ScratchSettings, SourceAdapter,
-    Writer, wrap_raise, wrap_writer,
+    AbortReason, Assumptions, Checklist, CodeGroups, Declare, Location, Migration, OpenSource,
+    Opening, Outcome, ProbeRequest, Remover, ScratchSettings, SourceAdapter, Writer, wrap_raise,
+    wrap_writer,
 };
 use postrider_core::{Error, GroupName, Notice, Result, SchemaOnOpen, Step, codes};
 use postrider_settings::{Section, Settings};
@@ -65,7 +65,6 @@ impl Declare for SqlServerKind {
     type Settings = SqlServerConfig;
     const CODES: CodeGroups = &[codes::NETWORK, codes::LOGINS, codes::SOURCES];
     const ASSUMPTIONS: Assumptions = ASSUMPTIONS;
-    const DIFFERENCES: &[Difference] = &[Difference::SYSTEM_ROOTS];
 }
 
 #[async_trait]
@@ -87,8 +86,14 @@ impl SourceAdapter for SqlServerKind {
             codes::CONFIG_IGNORED
                 .notice(format!("url: ignored, as meant for other drivers: {names}"))
         });
-        let texts = config.list_weak_settings().into_iter();
-        texts.map(|text| codes::CONFIG_WEAK.notice(text)).chain(note).collect()
+        let is_weak = config.parse_address().is_ok_and(|address| address.any_certificate);
+        let weakness = is_weak.then(|| {
+            let problem = "url: TrustServerCertificate accepts any certificate, so a fake server \
+                could steal the password";
+            let notice = codes::CONFIG_WEAK.notice(problem);
+            notice.with_remedy("remove TrustServerCertificate and set ca_file")
+        });
+        weakness.into_iter().chain(note).collect()
     }
 
     fn format_schema_sql(&self, section: &Section) -> Result<String> {
@@ -131,10 +136,8 @@ impl SourceAdapter for SqlServerKind {
         let store = SqlServerStore::open(config).await?;
         let raise = wrap_raise(&store, |store, to| async move { store.raise_partitions(to).await });
         let opened =
-            OpenSource::from_feed(store, poll, opening, SCHEMA_VERSION, |store| async move {
-                let attention = store.warnings().await?.into_iter().map(Notice::from).collect();
-                let weaker = store.weaker().await?.into_iter().map(Notice::from).collect();
-                Ok(Advice { attention, weaker })
+            OpenSource::from_feed(store, poll, opening, SCHEMA_VERSION, |store, _| async move {
+                store.read_advice().await
             });
         Ok(OpenSource { raise, ..opened })
     }

@@ -136,23 +136,18 @@ impl Leases for SqlServerStore {
         Ok(Acquired::Busy { holder: RelayId::new(holder)?, remaining })
     }
 
-    async fn renew(&self, leases: &[&HeldLease], ttl: Duration) -> Result<Vec<Renewal>> {
-        if leases.is_empty() {
-            return Ok(Vec::new());
-        }
-        Ok(self.renew_all(leases, ttl).await?.renewals)
-    }
-
     async fn heartbeat(
         &self,
         group: &GroupName,
         leases: &[&HeldLease],
         ttl: Duration,
     ) -> Result<Heartbeat> {
-        if leases.first().is_none_or(|lease| lease.group() != group) {
-            return Ok(Heartbeat { renewals: self.renew(leases, ttl).await?, news: None });
-        }
-        self.renew_all(leases, ttl).await
+        let Some(first) = leases.first() else {
+            return Ok(Heartbeat { renewals: Vec::new(), news: None });
+        };
+        let heartbeat = self.renew_all(leases, ttl).await?;
+        // The statement reads the news of the first lease's group.
+        Ok(if first.group() == group { heartbeat } else { Heartbeat { news: None, ..heartbeat } })
     }
 
     async fn release(&self, lease: &HeldLease) -> Result<()> {

@@ -1,5 +1,5 @@
 //! Outbox, feed and everything a relay keeps, in Microsoft SQL Server and Azure SQL. This crate
-//! calls the procedures in `migrations/`, which docs/design/sqlserver.md describes.
+//! calls the procedures in `schema/`, which docs/design/sqlserver.md describes.
 //!
 //! Invariant: an event gets its position when it is first read, after its transaction has committed
 //! and under the lock of its partition. So no committed event is skipped.
@@ -9,7 +9,6 @@ mod advice;
 mod append;
 mod bounds;
 mod checkpoints;
-mod compat;
 mod config;
 mod connection_string;
 mod connections;
@@ -48,7 +47,6 @@ use tiberius::Row;
 use tokio::sync::Notify;
 
 pub use append::Outbox;
-pub use compat::*;
 pub use config::{Auth, MAX_SCHEMA_NAME_CHARS, SqlServerConfig};
 #[cfg(feature = "entra")]
 pub use entra::entra_tokens;

@@ -19,7 +19,7 @@ use crate::scripts::{UNKNOWN_VERSION, select_scripts};
 use crate::sql;
 
 /// The version of the tables that this program writes and reads, for `status`.
-pub const SCHEMA_VERSION: i64 = 9;
+pub const SCHEMA_VERSION: i64 = 10;
 
 /// Returns the SQL with which [`SqlServerStore::open`](crate::SqlServerStore::open) creates or
 /// upgrades the schema, for review. It suits `sqlcmd`, or any tool that ends a batch at `go`.

@@ -14,6 +14,10 @@ use crate::migrate::SCHEMA_VERSION;
 /// on older schemas too, so it includes their migrations.
 pub(crate) const UNKNOWN_VERSION: i64 = 1;
 
+/// The newest version that has changed a table's definition or a routine in `schema/`. An upgrade
+/// from it skips those files, because appends wait while their procedures are replaced.
+const ROUTINES_VERSION: i64 = 9;
+
 /// What a file does.
 pub(crate) enum Job {
     /// Sets the session's options.
@@ -24,6 +28,8 @@ pub(crate) enum Job {
     Commit,
     /// Installs a part of the current schema.
     Schema,
+    /// Records the schema's version.
+    Version,
     /// Changes what one of these schema versions has installed.
     UpgradeFrom(RangeInclusive<i64>),
 }
@@ -42,7 +48,7 @@ macro_rules! script {
 
 const SCRIPTS: &[Script] = &[
     script!("schema/check_names", Job::Schema),
-    script!("migrations/from_2_keep_inserts", Job::UpgradeFrom(2..=2)),
+    script!("migrations/from_9_drop_unused", Job::UpgradeFrom(1..=9)),
     script!("schema/feeds/01_options", Job::Options),
     script!("schema/feeds/02_tables", Job::Schema),
     script!("schema/feeds/03_begin", Job::Begin),
@@ -80,7 +86,7 @@ const SCRIPTS: &[Script] = &[
     script!("schema/outbox/20_permissions", Job::Schema),
     script!("migrations/from_2_revoke_permissions", Job::UpgradeFrom(1..=4)),
     script!("migrations/from_8_drop_check_event", Job::UpgradeFrom(1..=8)),
-    script!("schema/outbox/21_version", Job::Schema),
+    script!("schema/outbox/21_version", Job::Version),
     script!("schema/outbox/22_commit", Job::Commit),
 ];
 
@@ -100,7 +106,8 @@ pub(crate) const INBOX_SCRIPTS: &[Script] = &[
 pub(crate) fn select_scripts(from: i64) -> impl Iterator<Item = &'static Script> {
     SCRIPTS.iter().filter(move |script| match &script.job {
         Job::UpgradeFrom(versions) => versions.contains(&from),
-        Job::Options | Job::Begin | Job::Commit | Job::Schema => from < SCHEMA_VERSION,
+        Job::Version => from < SCHEMA_VERSION,
+        Job::Options | Job::Begin | Job::Commit | Job::Schema => from < ROUTINES_VERSION,
     })
 }
 
@@ -127,10 +134,17 @@ mod tests {
     }
 
     #[test]
-    fn the_first_release_gets_every_migration_and_the_current_schema_nothing() {
+    fn version_2_gets_every_migration_and_the_current_schema_nothing() {
         for text in read_folder("migrations") {
             assert!(select_scripts(2).any(|script| script.text == text), "{text}");
         }
         assert_eq!(select_scripts(SCHEMA_VERSION).count(), 0);
+    }
+
+    #[test]
+    fn the_upgrade_from_version_9_replaces_no_routine() {
+        let drop = include_str!("../migrations/from_9_drop_unused.sql");
+        let version = include_str!("../schema/outbox/21_version.sql");
+        assert!(select_scripts(9).map(|script| script.text).eq([drop, version]));
     }
 }

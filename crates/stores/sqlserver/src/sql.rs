@@ -35,6 +35,7 @@ texts! {
     DEAD_LETTER_ATTEMPTS = "dead_letter_attempts";
     DEAD_LETTER_BLOCKED = "dead_letter_blocked";
     DEAD_LETTER_BLOCKING = "dead_letter_blocking";
+    DEAD_LETTER_COUNT = "dead_letter_count";
     DEAD_LETTER_DISCARD = "dead_letter_discard";
     DEAD_LETTER_HEADS = "dead_letter_heads";
     DEAD_LETTER_LIST = "dead_letter_list";

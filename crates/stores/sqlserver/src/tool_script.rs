@@ -58,7 +58,7 @@ fn wrap_scripts<'a>(scripts: impl IntoIterator<Item = &'a Script>, schema: &str)
                 wrapped.push_str("commit transaction;\ngo\n");
                 separator = "go\n";
             }
-            Job::Schema | Job::UpgradeFrom(_) => {
+            Job::Schema | Job::Version | Job::UpgradeFrom(_) => {
                 wrapped.extend(split_batches(&names.fill(script.text)).map(|batch| {
                     format!(
                         "exec sp_executesql N'{SCOPED_OPTIONS} exec (@sql);', \

@@ -22,17 +22,6 @@ if object_id(N'[changefeed].[compatibility]', N'U') is null
     );
 go
 
--- Holds copies of the current procedures, which the trigger keep_procedures restores if an older
--- release's script overwrites them.
-if object_id(N'[changefeed].[procedure_text]', N'U') is null
-    create table [changefeed].[procedure_text] (
-        name    nvarchar(128) not null,
-        version int           not null,
-        text    nvarchar(max) not null,
-        primary key (name, version)
-    );
-go
-
 -- Appended events wait here until a reader gives them positions and moves them to [feed:outbox].
 if object_id(N'[changefeed].[outbox]', N'U') is null
 begin

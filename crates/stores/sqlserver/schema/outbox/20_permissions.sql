@@ -69,9 +69,4 @@ begin
         exec sp_executesql @sql;
     set @number = @number + 1;
 end;
--- The role 'inserters' exists only after an upgrade from schema version 2. Applications built for
--- that version call begin_append and then insert into the outbox themselves.
-set @sql = N'grant execute on [changefeed].[begin_append] to ' + quotename(@schema + N'.inserters');
-if exists (select 1 from sys.database_principals where name = @schema + N'.inserters')
-    exec sp_executesql @sql;
 go

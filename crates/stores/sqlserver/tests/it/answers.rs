@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use postrider_core::store::CountedBy;
 use postrider_core::*;
 use postrider_core::{Handled, InboxOptions, OnDuplicate};
 use postrider_store_sqlserver::{
@@ -393,7 +394,7 @@ async fn a_heartbeat_answers_for_each_lease_and_tells_the_news() {
         json!({"n": 1, "g": "group", "p": "1/8", "h": "relay-1", "e": 9})
     );
     assert_eq!(request.values()[1..], [int(5_000), text("group")]);
-    assert!(store.renew(&[], TTL).await.expect("nothing to do").is_empty());
+    assert!(store.heartbeat(&group(), &[], TTL).await.expect("nothing to do").renewals.is_empty());
 }
 
 #[tokio::test]
@@ -445,8 +446,8 @@ async fn a_checkpoint_is_read_moved_and_refused_to_move_back() {
     assert_eq!(expect_last_request(&mock, "checkpoint_read").values(), [text("sink"), text("0/8")]);
     assert_eq!(store.checkpoint(&sink, &p(0, 8)).await.expect("read"), None);
     let to: Position = ulid(9, 9).into();
-    let tally = Tally { published: 3, parked: 1 };
-    store.advance_filtered(&lease(), &sink, &to, tally, 4).await.expect("moved");
+    let tally = Tally { published: 3, parked: 1, filtered: 4 };
+    store.advance(&lease(), &sink, &to, tally).await.expect("moved");
     let request = expect_last_request(&mock, "checkpoint_advance");
     assert_eq!(request.values()[4..], [text("sink"), bytes(to.as_bytes()), int(3), int(4)]);
     let back = store.advance(&lease(), &sink, &to, tally).await.expect_err("back");
@@ -586,7 +587,7 @@ async fn dead_letters_are_read_in_every_form() {
     assert_eq!(expect_last_request(&mock, "dead_letter_at").values(), values);
     assert_eq!(store.at(&consumer("sink"), &p(0, 8), &at).await.expect("none"), None);
     let limit = BatchLimit { records: 7, bytes: 10 };
-    let free = store.released(&consumer("sink"), &p(0, 8), limit).await.expect("released");
+    let free = store.released(&consumer("sink"), &p(0, 8), None, limit).await.expect("released");
     assert_eq!(free.len(), 1, "one at least, and no more than the bytes allow");
     let values = [text("sink"), text("0/8"), int(7), int(10), int(0)];
     assert_eq!(expect_last_request(&mock, "dead_letter_released").values(), values);
@@ -624,6 +625,7 @@ async fn dead_letters_are_written_moved_and_counted() {
         state: DeadLetterState::Parked,
         reason: "refused".to_owned(),
         attempts: 3,
+        log: AttemptLog::default(),
     };
     let new = [letter(Entry::Record(record)), letter(Entry::Malformed(malformed))];
     assert_eq!(store.park(&lease(), &sink, &new).await.expect("parked"), 2);
@@ -646,17 +648,20 @@ async fn dead_letters_are_written_moved_and_counted() {
     assert_eq!(parse_json_param(&request, 2)[0], json!({"n": 0, "h": 0xca97_8112u32, "k": "a"}));
     assert_eq!(store.count_blocking(&sink, &p(0, 8)).await.expect("counted"), 4);
     let ids = [DeadLetterId::new(5)];
-    store.resolve(&lease(), &sink, &ids).await.expect("resolved");
+    store.resolve(&lease(), &sink, &ids, CountedBy::Removal).await.expect("resolved");
     assert_eq!(expect_last_request(&mock, "dead_letter_resolve").values()[5], text("[{\"i\":5}]"));
     let counted = expect_last_request(&mock, "dead_letter_resolve");
-    assert_eq!(store.resolve_uncounted(&lease(), &sink, &ids).await.expect("resolved"), 1);
+    store.resolve(&lease(), &sink, &ids, CountedBy::Checkpoint).await.expect("resolved");
     assert_ne!(expect_last_request(&mock, "dead_letter_resolve").values()[6], counted.values()[6]);
     let skipped = DeadLetterState::Skipped;
-    store.refuse(&lease(), ids[0], skipped, "again", 2).await.expect("refused");
+    store
+        .refuse(&lease(), ids[0], skipped, "again", 2, &AttemptLog::default())
+        .await
+        .expect("refused");
     let values = [int(5), text("skipped"), text("again"), int(2), text("")];
     assert_eq!(expect_last_request(&mock, "dead_letter_refuse").values()[4..], values);
     let waiting = DeadLetterState::Waiting;
-    assert!(store.refuse(&lease(), ids[0], waiting, "", 0).await.is_err());
+    assert!(store.refuse(&lease(), ids[0], waiting, "", 0, &AttemptLog::default()).await.is_err());
     let all = DeadLetterFilter::default();
     assert_eq!(store.requeue(&all).await.expect("requeued"), 1);
     let values = [text("parked"), text("skipped"), text("requeued")];
@@ -1041,25 +1046,22 @@ async fn no_table_is_made_without_the_lock() {
 async fn advice_names_the_setting_and_the_remedy() {
     let settings = |snapshots, level| Answer::set(ResultSet::numbers(&[snapshots, level, 0]));
     let none = ResultSet::new(&[("snapshots", Type::Int), ("compatibility", Type::Int)]);
-    let answers = vec![
-        settings(1, 130),
-        settings(1, 130),
-        settings(0, 120),
-        settings(0, 120),
-        Answer::set(none),
-    ];
+    let answers = vec![settings(1, 130), settings(0, 120), Answer::set(none)];
     let (_mock, store) = start_scripted(answers).await;
-    assert!(store.warnings().await.expect("asked").is_empty());
-    assert!(store.weaker().await.expect("asked").is_empty());
-    assert!(store.warnings().await.expect("asked")[0].contains("COMPATIBILITY_LEVEL = 130"));
-    assert!(store.weaker().await.expect("asked")[0].contains("READ_COMMITTED_SNAPSHOT ON"));
-    assert!(store.weaker().await.expect("asked").is_empty());
+    let read = async || store.read_advice().await.expect("asked");
+    let [good, bad, unknown] = [read().await, read().await, read().await];
+    assert!(bad.attention[0].remedy().expect("a remedy").contains("COMPATIBILITY_LEVEL = 130"));
+    assert!(bad.weaker[0].remedy().expect("a remedy").contains("READ_COMMITTED_SNAPSHOT ON"));
+    for advice in [good, unknown] {
+        assert!(advice.attention.is_empty() && advice.weaker.is_empty(), "{advice:?}");
+    }
 }
 
 #[tokio::test]
 async fn public_locks_are_reported_with_the_remedy() {
     let (_mock, store) = start_scripted(vec![Answer::set(ResultSet::numbers(&[1, 130, 1]))]).await;
-    assert!(store.weaker().await.expect("asked")[0].contains("EXEC [postrider].[protect_locks]"));
+    let weaker = store.read_advice().await.expect("asked").weaker;
+    assert!(weaker[0].remedy().expect("a remedy").contains("EXEC [postrider].[protect_locks]"));
 }
 
 #[tokio::test]

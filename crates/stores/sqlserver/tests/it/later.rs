@@ -57,7 +57,15 @@ async fn attempts_are_written_and_read_as_one_text() {
     let (mock, store) = start_scripted(vec![Answer::nothing(), answer_text(&stored)]).await;
     let id = DeadLetterId::new(5);
     let parked = DeadLetterState::Parked;
-    store.refuse_with_log(&lease(), id, parked, "again", 1, &log).await.expect("written");
+    store.refuse(&lease(), id, parked, "again", 1, &log).await.expect("written");
     assert_eq!(expect_last_request(&mock, "dead_letter_refuse").values()[8], text(&stored));
     assert_eq!(store.attempt_log(id).await.expect("read"), log);
+}
+
+#[tokio::test]
+async fn dead_letters_are_counted_by_the_server() {
+    let (mock, store) = start_scripted(vec![Answer::set(ResultSet::numbers(&[7]))]).await;
+    let filter = DeadLetterFilter { consumer: Some(consumer("c")), ..DeadLetterFilter::default() };
+    assert_eq!(store.count(&filter).await.expect("counted"), 7);
+    assert_eq!(expect_last_request(&mock, "dead_letter_count").values()[1], text("c"));
 }

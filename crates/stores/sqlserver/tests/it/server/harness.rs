@@ -78,8 +78,6 @@ impl Drop for SqlServerHarness {
 impl StoreHarness for SqlServerHarness {
     type Store = SqlServerStore;
     type Transaction = OpenTransaction;
-    const REQUIRES_OPTIONAL: bool = true;
-    const MOVES_CHECKPOINTS_TOGETHER: bool = true;
 
     async fn fresh(partitions: u32) -> Self {
         let connection = std::env::var("POSTRIDER_TEST_SQLSERVER").expect("it names a server");

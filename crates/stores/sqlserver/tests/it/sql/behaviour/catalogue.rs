@@ -1,7 +1,7 @@
 //! Compares upgraded schemas with a new one. The releases' scripts come from the git history.
 //!
 //! Invariant: tables, indexes, routines and permissions do not depend on the first release that a
-//! database had, except for the role `inserters`.
+//! database had.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, mpsc};
@@ -10,8 +10,8 @@ use postrider_store_sqlserver::{SchemaOnOpen, SqlServerStore};
 
 use super::fixture::{Fixture, START, run_empty, to_hex};
 
-/// The commits that released the schema versions 2, 5, 6 and 8.
-const RELEASES: [&str; 4] = ["e951e3c", "1516d68", "b25f9ffe", "4f29d04e"];
+/// The commits that released the schema versions 2, 5, 6, 8 and 9.
+const RELEASES: [&str; 5] = ["e951e3c", "1516d68", "b25f9ffe", "4f29d04e", "bf563797"];
 /// On Babelfish, the first release cannot give a user's table an outbox. The built-in outbox covers
 /// that mode's tables and procedures.
 const FEED_MODE: &str = "@serialize_writers = 1";
@@ -26,8 +26,13 @@ fn run_git(arguments: &[&str]) -> String {
 /// Returns a release's scripts, each preceded by the batch that it needs on Babelfish.
 fn read_release(commit: &str) -> Vec<String> {
     let prepare = run_git(&["show", "4f29d04e:./src/sql/prepare_babelfish.sql"]);
-    let read = |path| format!("{prepare}go\n{}", run_git(&["show", &format!("{commit}:./{path}")]));
-    run_git(&["ls-tree", "--name-only", commit, "migrations/"]).lines().map(read).collect()
+    let read =
+        |path: &str| format!("{prepare}go\n{}", run_git(&["show", &format!("{commit}:./{path}")]));
+    let list = |folder| run_git(&["ls-tree", "-r", "--name-only", commit, folder]);
+    // Up to version 8, the migrations were the whole installation.
+    let schema = list("schema/feeds/") + &list("schema/outbox/");
+    let paths = if schema.is_empty() { list("migrations/") } else { schema };
+    paths.lines().map(read).collect()
 }
 
 async fn run_init(fixture: &Fixture) {
@@ -46,7 +51,6 @@ async fn read_catalogue(fixture: &Arc<Fixture>) -> BTreeSet<String> {
     assert!(sets.iter().all(|set| !set.is_empty()), "a query found nothing");
     let random = fixture.fill_schemas("myservice").replace("my_", "");
     let lines = sets.iter().flatten().map(|row| row.get::<&str, _>(0).expect("a text"));
-    let lines = lines.filter(|line| !line.contains(".inserters"));
     // A feed keeps its name. The first release took the caller's spelling, and later ones take the
     // server's, which is lower case on Babelfish.
     lines.map(|line| line.trim().replace(&random, "").replace("MyEvent", "myevent")).collect()
@@ -88,27 +92,4 @@ fn an_upgrade_from_each_release_keeps_its_events_and_equals_a_new_installation()
             assert_eq!(session.run(&read).await.iter().flatten().count(), 2, "{release}");
         });
     }
-}
-
-#[test]
-#[cfg_attr(not(sqlserver_named), ignore = "POSTRIDER_TEST_SQLSERVER names no server")]
-fn an_older_releases_script_does_not_bring_back_its_append_procedures() {
-    run_empty(|fixture| async move {
-        run_init(&fixture).await;
-        let mut session = fixture.open_session().await;
-        let texts =
-            "select substring(m.definition, charindex(N'procedure [', m.definition), 100000)
-            from changefeed.procedure_text as t inner join sys.sql_modules as m
-                on m.object_id = object_id(N'[changefeed].' + quotename(t.name))";
-        let mut read_texts = async || -> BTreeSet<String> {
-            let rows = session.run(texts).await.into_iter().flatten();
-            rows.map(|row| row.get::<&str, _>(0).expect("a text").trim().to_owned()).collect()
-        };
-        let expected = read_texts().await;
-        assert_eq!(expected.len(), 11);
-        for (number, script) in (1..).zip(read_release("4f29d04e")) {
-            fixture.migrate(&script).await;
-            assert_same(&read_texts().await, &expected, &format!("script {number}"));
-        }
-    });
 }

@@ -256,7 +256,6 @@ impl Fixture {
             "inbox_cursor",
             "later",
             "sink_rate",
-            "procedure_text",
         ] {
             drops.push(format!("drop table if exists [changefeed].[{table}]"));
         }
@@ -272,8 +271,7 @@ impl Fixture {
             drops.push(format!("drop function [changefeed].[{function}]"));
         }
         drops.push("drop sequence [changefeed].[sequence]".into());
-        for role in ["writers:outbox", "readers:outbox", "relay", "documents", "inbox", "inserters"]
-        {
+        for role in ["writers:outbox", "readers:outbox", "relay", "documents", "inbox"] {
             drops.push(format!("drop role if exists [changefeed.{role}]"));
         }
         drops.push("drop schema [changefeed]".into());
