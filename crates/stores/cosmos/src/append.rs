@@ -63,16 +63,18 @@ impl Outbox {
         let count = tx.events.len() + events.len();
         if count > MAX_COMMIT_OPERATIONS {
             return Err(Error::permanent(format!(
-                "the batch has {count} events, but at most {MAX_COMMIT_OPERATIONS} operations are \
-                 allowed; split the batch"
-            )));
+                "the batch has {count} events, but at most {MAX_COMMIT_OPERATIONS} operations \
+                 are allowed"
+            ))
+            .with_remedy("split the batch"));
         }
         let events = assign_ids(events);
         for key in events.iter().map(Event::key) {
             if self.store.to_partition_key(key.as_str())? != *tx.batch.partition_key() {
                 return Err(Error::permanent(format!(
-                    "the event key {key:?} is not the batch's partition key; use one batch per key"
-                )));
+                    "the event key {key:?} is not the batch's partition key"
+                ))
+                .with_remedy("use one batch per key"));
             }
         }
         tx.push_events(&self.store.inner, &events)?;
@@ -122,8 +124,10 @@ impl CosmosTransaction {
 pub(crate) fn to_document(inner: &Inner, event: &Event) -> Result<Value> {
     if event.not_before().is_some() {
         return Err(Error::unsupported(
-            "the event has not_before, but Cosmos DB has no events for later; save the time in a \
-             document and append the event when it is due, see docs/later.md",
+            "the event has not_before, but Cosmos DB has no events for later",
+        )
+        .with_remedy(
+            "save the time in a document and append the event when it is due, see docs/later.md",
         ));
     }
     let document = encode_event(event, inner.event_ttl_seconds, 0, inner.default_topic.as_str());

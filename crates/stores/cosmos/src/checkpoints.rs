@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use postrider_core::store::{moved_back_error, still_active_error};
 use postrider_core::{
-    Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Error, HeldLease, PartitionId,
+    Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Error, HeldLease, Notice, PartitionId,
     Position, Result, Successor, Tally,
 };
 
@@ -83,17 +83,6 @@ impl Checkpoints for CosmosStore {
         to: &Position,
         tally: Tally,
     ) -> Result<()> {
-        self.advance_filtered(lease, consumer, to, tally, 0).await
-    }
-
-    async fn advance_filtered(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        to: &Position,
-        tally: Tally,
-        filtered: u64,
-    ) -> Result<()> {
         let target = FeedPosition::read(to)?;
         let partition = lease.partition().as_str();
         let control = &self.inner.control;
@@ -125,7 +114,7 @@ impl Checkpoints for CosmosStore {
                 }
                 _ => {
                     checkpoint.published = checkpoint.published.saturating_add(tally.published);
-                    checkpoint.filtered = checkpoint.filtered.saturating_add(filtered);
+                    checkpoint.filtered = checkpoint.filtered.saturating_add(tally.filtered);
                 }
             }
             checkpoint.position = Some(encode(to));
@@ -152,7 +141,7 @@ impl Checkpoints for CosmosStore {
     }
 
     async fn list_losses(&self) -> Result<Vec<String>> {
-        self.describe_losses().await
+        self.describe_losses().await.map(Notice::into_texts)
     }
 
     async fn clear_losses(&self, consumer: &ConsumerName) -> Result<bool> {
@@ -257,8 +246,9 @@ impl Checkpoints for CosmosStore {
             }
         }
         Err(Error::transient(format!(
-            "another process updated consumer {consumer} during its removal; stop its relays first"
-        )))
+            "another process updated consumer {consumer} during its removal"
+        ))
+        .with_remedy("stop its relays first"))
     }
 
     /// The checkpoints move last, so that an interrupted call still finds the consumer.

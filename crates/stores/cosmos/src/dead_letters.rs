@@ -260,54 +260,13 @@ impl CosmosStore {
         let clause = "AND ARRAY_CONTAINS(@numbers, c.number) ORDER BY c.number";
         self.inner.control.query(LETTER, "*", clause, &values, usize::MAX).await
     }
-
-    async fn remove_delivered(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        ids: &[DeadLetterId],
-        counted_by: CountedBy,
-    ) -> Result<()> {
-        let is_counted = counted_by == CountedBy::Removal;
-        let control = &self.inner.control;
-        let partition = lease.partition();
-        for chunk in ids.chunks(MAX_RESOLVED) {
-            let numbers: Vec<u64> = chunk.iter().map(|id| id.get()).collect();
-            let mut writer = self.begin_fenced_write(lease);
-            loop {
-                let mut values = build_parameters(consumer, partition);
-                values.push(("@numbers", json!(numbers)));
-                let clause = format!("{OF_PARTITION} AND ARRAY_CONTAINS(@numbers, c.number)");
-                let found = self.find_headers(&clause, &values, usize::MAX).await?;
-                let name = consumer.as_str();
-                let mut change = CheckpointUpdate::read(control, name, partition.as_str()).await?;
-                change.checkpoint.published += if is_counted { found.len() as u64 } else { 0 };
-                let mut writes = Vec::new();
-                for stored in &found {
-                    writes.extend(plan_removal(control, &stored.body.id, stored.body.parts).await?);
-                    writes.push(Write::Delete(stored.body.id.clone(), stored.etag.clone()));
-                }
-                if !found.is_empty() {
-                    writes.push(change.write(control)?);
-                }
-                if writer.write(writes).await? {
-                    break;
-                }
-            }
-        }
-        Ok(())
-    }
 }
 
 /// Counts how many of the first dead letters fit into one batch.
-fn count_parkable(
-    consumer: &ConsumerName,
-    letters: &[NewDeadLetter],
-    logs: &[AttemptLog],
-) -> usize {
+fn count_parkable(consumer: &ConsumerName, letters: &[NewDeadLetter]) -> usize {
     let mut bytes = 0usize;
-    let fits = letters.iter().take(MAX_BATCH_LETTERS).enumerate().take_while(|(at, letter)| {
-        let prepared = DeadLetterDocument::prepare(consumer.as_str(), "", letter, logs.get(*at));
+    let fits = letters.iter().take(MAX_BATCH_LETTERS).take_while(|letter| {
+        let prepared = DeadLetterDocument::prepare(consumer.as_str(), "", letter);
         bytes = bytes.saturating_add(prepared.estimate_bytes());
         bytes <= MAX_BATCH_BYTES
     });
@@ -322,21 +281,10 @@ impl DeadLetters for CosmosStore {
         consumer: &ConsumerName,
         letters: &[NewDeadLetter],
     ) -> Result<u64> {
-        self.park_with_logs(lease, consumer, letters, &[]).await
-    }
-
-    async fn park_with_logs(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        letters: &[NewDeadLetter],
-        logs: &[AttemptLog],
-    ) -> Result<u64> {
         let mut added = 0;
         let mut rest = letters;
         while !rest.is_empty() {
-            let logs = logs.get(letters.len() - rest.len()..).unwrap_or_default();
-            let (now, later) = rest.split_at(count_parkable(consumer, rest, logs));
+            let (now, later) = rest.split_at(count_parkable(consumer, rest));
             for new in now {
                 let content = encode_content(&new.entry);
                 if content.len() > MAX_PART_BYTES {
@@ -347,7 +295,7 @@ impl DeadLetters for CosmosStore {
             }
             let mut writer = self.begin_fenced_write(lease);
             added += loop {
-                let (writes, new) = park(&self.inner.control, lease, consumer, now, logs).await?;
+                let (writes, new) = park(&self.inner.control, lease, consumer, now).await?;
                 if writer.write(writes).await? {
                     break new;
                 }
@@ -389,11 +337,11 @@ impl DeadLetters for CosmosStore {
         self.inner.control.count(LETTER, &clause, &build_parameters(consumer, partition)).await
     }
 
-    async fn released_after(
+    async fn released(
         &self,
         consumer: &ConsumerName,
         partition: &PartitionId,
-        after: DeadLetterId,
+        after: Option<DeadLetterId>,
         limit: BatchLimit,
     ) -> Result<Vec<DeadLetter>> {
         let control = &self.inner.control;
@@ -417,7 +365,9 @@ impl DeadLetters for CosmosStore {
             last_number = last.body.number;
             for stored in found {
                 let body = &stored.body;
-                if body.state == DeadLetterState::Parked.as_str() || body.number <= after.get() {
+                if body.state == DeadLetterState::Parked.as_str()
+                    || body.number <= after.map_or(0, DeadLetterId::get)
+                {
                     blocked_keys.extend(body.key.clone());
                     continue;
                 }
@@ -450,32 +400,39 @@ impl DeadLetters for CosmosStore {
         lease: &HeldLease,
         consumer: &ConsumerName,
         ids: &[DeadLetterId],
+        counted_by: CountedBy,
     ) -> Result<()> {
-        self.remove_delivered(lease, consumer, ids, CountedBy::Removal).await
-    }
-
-    async fn resolve_uncounted(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        ids: &[DeadLetterId],
-    ) -> Result<u64> {
-        self.remove_delivered(lease, consumer, ids, CountedBy::Checkpoint).await?;
-        Ok(ids.len() as u64)
+        let is_counted = counted_by == CountedBy::Removal;
+        let control = &self.inner.control;
+        let partition = lease.partition();
+        for chunk in ids.chunks(MAX_RESOLVED) {
+            let numbers: Vec<u64> = chunk.iter().map(|id| id.get()).collect();
+            let mut writer = self.begin_fenced_write(lease);
+            loop {
+                let mut values = build_parameters(consumer, partition);
+                values.push(("@numbers", json!(numbers)));
+                let clause = format!("{OF_PARTITION} AND ARRAY_CONTAINS(@numbers, c.number)");
+                let found = self.find_headers(&clause, &values, usize::MAX).await?;
+                let name = consumer.as_str();
+                let mut change = CheckpointUpdate::read(control, name, partition.as_str()).await?;
+                change.checkpoint.published += if is_counted { found.len() as u64 } else { 0 };
+                let mut writes = Vec::new();
+                for stored in &found {
+                    writes.extend(plan_removal(control, &stored.body.id, stored.body.parts).await?);
+                    writes.push(Write::Delete(stored.body.id.clone(), stored.etag.clone()));
+                }
+                if !found.is_empty() {
+                    writes.push(change.write(control)?);
+                }
+                if writer.write(writes).await? {
+                    break;
+                }
+            }
+        }
+        Ok(())
     }
 
     async fn refuse(
-        &self,
-        lease: &HeldLease,
-        id: DeadLetterId,
-        state: DeadLetterState,
-        reason: &str,
-        attempts: u32,
-    ) -> Result<()> {
-        self.refuse_with_log(lease, id, state, reason, attempts, &AttemptLog::default()).await
-    }
-
-    async fn refuse_with_log(
         &self,
         lease: &HeldLease,
         id: DeadLetterId,

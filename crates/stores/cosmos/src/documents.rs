@@ -367,9 +367,8 @@ impl DocumentStore for CosmosStore {
                 Ok(None) | Err(_) => Err(attempt),
             };
         }
-        Err(Error::transient(
-            "save the documents: other writers kept changing the same document; try again",
-        )
-        .into())
+        Err(Error::transient("save the documents: other writers kept changing the same document")
+            .with_remedy("try again")
+            .into())
     }
 }

@@ -24,51 +24,56 @@ const TRUST_REMEDY: &str = "for an emulator on this host, set the variable \
     AZURE_COSMOS_EMULATOR_SERVER_CERT_VALIDATION_DISABLED=true, and otherwise add the \
     certificate's CA to the system's certificate authorities; a self-signed one needs CA:FALSE";
 
-/// Returns the error kind and the remedy for a status.
+/// Returns the error kind, the problem and the remedy for a status. The remedy may be empty.
 fn classify(
     status: u16,
     sub_status: Option<u32>,
     retry_after: Option<Duration>,
-) -> (ErrorKind, &'static str) {
+) -> (ErrorKind, &'static str, &'static str) {
     use ErrorKind::{Corrupt, Permanent, Throttled, Transient};
     let throttled = Throttled { retry_after };
     match (status, sub_status.unwrap_or_default()) {
-        (429, _) => (throttled, "the request units are used up for now; raise the throughput"),
-        (449, _) => (throttled, "a concurrent write was in progress; try again"),
-        (404, 1002) => (Transient, "a replica has not caught up with this session yet; try again"),
-        (404, 1003) => {
-            (Permanent, "the database or container does not exist; create it, or check the names")
+        (429, _) => (throttled, "the request units are used up for now", "raise the throughput"),
+        (449, _) => (throttled, "a concurrent write was in progress", "try again"),
+        (404, 1002) => {
+            (Transient, "a replica has not caught up with this session yet", "try again")
         }
-        (404, _) => (Permanent, "there is no such document, database or container"),
-        (410, _) => (Transient, "the container is being split, merged or moved; try again"),
+        (404, 1003) => {
+            (Permanent, "the database or container does not exist", "create it, or check the names")
+        }
+        (404, _) => (Permanent, "there is no such document, database or container", ""),
+        (410, _) => (Transient, "the container is being split, merged or moved", "try again"),
         // The SDK itself sets this sub-status when it gets no token. No request was sent.
-        (401, 20402) => (Transient, "Entra ID gave no token; try again"),
+        (401, 20402) => (Transient, "Entra ID gave no token", "try again"),
         (401, _) => (
             Permanent,
-            "the key or token was refused; check the credentials and this machine's clock",
+            "the key or token was refused",
+            "check the credentials and this machine's clock",
         ),
-        (403, 3) => (Transient, "the region does not accept writes at the moment; try again"),
-        (403, 1008) => (Transient, "the region was removed from the account; try again"),
+        (403, 3) => (Transient, "the region does not accept writes at the moment", "try again"),
+        (403, 1008) => (Transient, "the region was removed from the account", "try again"),
         (403, _) => {
-            (Permanent, "access was denied; check the identity's role and the account's firewall")
+            (Permanent, "access was denied", "check the identity's role and the account's firewall")
         }
-        (409, _) => (Permanent, "a document with this id already exists"),
-        (412, _) => (Permanent, "another writer changed the document; read it again"),
-        (413, _) => (Permanent, "the document or batch is too large; make it smaller"),
-        (400, 1024) => {
-            (Permanent, "the container was deleted and recreated; postrider status says what to do")
-        }
-        (400, _) => (Permanent, "Azure Cosmos DB rejected the request as malformed"),
+        (409, _) => (Permanent, "a document with this id already exists", ""),
+        (412, _) => (Permanent, "another writer changed the document", "read it again"),
+        (413, _) => (Permanent, "the document or batch is too large", "make it smaller"),
+        (400, 1024) => (
+            Permanent,
+            "the container was deleted and recreated",
+            "postrider status says what to do",
+        ),
+        (400, _) => (Permanent, "Azure Cosmos DB rejected the request as malformed", ""),
         // The SDK itself sets this sub-status when it can't parse a page. A retry fails again.
         (500, 20020) => (
             Corrupt,
-            "the Azure SDK can't parse a document; look for one that is nested more than 120 \
-             levels deep",
+            "the Azure SDK can't parse a document",
+            "look for one that is nested more than 120 levels deep",
         ),
         (408, _) | (500..=599, _) => {
-            (Transient, "the account could not be reached or did not answer; try again")
+            (Transient, "the account could not be reached or did not answer", "try again")
         }
-        _ => (Permanent, "Azure Cosmos DB rejected the request"),
+        _ => (Permanent, "Azure Cosmos DB rejected the request", ""),
     }
 }
 
@@ -89,9 +94,10 @@ fn convert_status(
     sub_status: Option<u32>,
     retry_after: Option<Duration>,
 ) -> Error {
-    let (kind, remedy) = classify(status, sub_status, retry_after);
+    let (kind, problem, remedy) = classify(status, sub_status, retry_after);
     let code = sub_status.map_or_else(|| status.to_string(), |sub| format!("{status}/{sub}"));
-    Error::new(kind, format!("{action}: {remedy} ({code})"))
+    Error::new(kind, format!("{action}: {problem} ({code})"))
+        .with_remedy(remedy)
         .with_code(find_status_code(status, sub_status))
 }
 

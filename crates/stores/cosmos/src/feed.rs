@@ -27,8 +27,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures_util::StreamExt;
 use postrider_core::store::to_i64;
 use postrider_core::{
-    BatchLimit, ConsumerName, Error, Feed, FeedPage, ListedPartition, PartitionId, Position,
-    Result, Successor, Timestamp,
+    BatchLimit, ConsumerName, Error, Feed, FeedPage, LaterEvents, ListedPartition, PartitionId,
+    Position, Result, Successor, Timestamp,
 };
 use serde_json::Value;
 
@@ -102,9 +102,8 @@ impl CosmosStore {
             Err(_) => FeedPosition::read(position)?.seconds(),
         };
         match seconds {
-            0 => Err(Error::permanent(
-                "this position follows no event; use the position of an event, or a time",
-            )),
+            0 => Err(Error::permanent("this position follows no event")
+                .with_remedy("use the position of an event, or a time")),
             seconds => Ok(to_timestamp(seconds)),
         }
     }
@@ -367,6 +366,10 @@ fn read_token(pages: &Pages) -> Result<String> {
 
 #[async_trait]
 impl Feed for CosmosStore {
+    fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
+        None
+    }
+
     fn identity(&self) -> String {
         let inner = &self.inner;
         let names =
@@ -438,10 +441,9 @@ impl Feed for CosmosStore {
         let range = ranges::parse(partition)?;
         let seconds = to_i64(time.as_millis() / 1_000);
         let start = time::OffsetDateTime::from_unix_timestamp(seconds).map_err(|error| {
-            Error::permanent(format!(
-                "the change feed can't start at Unix time {seconds}; choose another time"
-            ))
-            .with_source(error)
+            Error::permanent(format!("the change feed can't start at Unix time {seconds}"))
+                .with_remedy("choose another time")
+                .with_source(error)
         })?;
         let start = ChangeFeedStartFrom::PointInTime(start);
         let pages = self.begin(&range, start, ChangeFeedOptions::default()).await?;

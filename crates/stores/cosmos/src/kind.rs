@@ -65,16 +65,15 @@ impl SourceAdapter for CosmosKind {
     }
 
     fn format_schema_sql(&self, _section: &Section) -> Result<String> {
-        Err(Error::permanent(
-            "Cosmos DB needs no SQL; docs/stores/cosmos.md shows how to create the two \
-             containers, for example with Bicep",
+        Err(Error::permanent("Cosmos DB needs no SQL").with_remedy(
+            "docs/stores/cosmos.md shows how to create the two containers, for example with Bicep",
         ))
     }
 
     fn prepare_removal(&self, _section: &Section) -> Result<Box<dyn Remover>> {
-        Err(Error::unsupported(
-            "Postrider does not delete containers; stop the relays and delete the lease container \
-             yourself (see Remove Postrider in docs/upgrade.md)",
+        Err(Error::unsupported("Postrider does not delete containers").with_remedy(
+            "stop the relays and delete the lease container yourself (see Remove Postrider in \
+             docs/upgrade.md)",
         ))
     }
 
@@ -83,7 +82,7 @@ impl SourceAdapter for CosmosKind {
         let poll = config.to_poll_interval();
         let store = CosmosStore::open(config).await?;
         store.inner.selection.get_or_init(|| opening.section.selection().to_owned());
-        let opened = OpenSource::from_feed(store, poll, opening, LAYOUT, |store| async move {
+        let opened = OpenSource::from_feed(store, poll, opening, LAYOUT, |store, _| async move {
             collect_advice(&store).await
         });
         Ok(OpenSource { position_time: Some(CosmosStore::find_position_time), ..opened })
@@ -115,8 +114,10 @@ impl SourceAdapter for CosmosKind {
                 return Ok(ScratchSettings { remains, ..ScratchSettings::default() });
             }
             return Err(Error::permanent(
-                "the probe does not create containers, because they cost money; create two as \
-                 docs/stores/cosmos.md shows, and name them with --container and \
+                "the probe does not create containers, because they cost money",
+            )
+            .with_remedy(
+                "create two as docs/stores/cosmos.md shows, and name them with --container and \
                  --lease-container",
             ));
         };
@@ -124,9 +125,9 @@ impl SourceAdapter for CosmosKind {
             if section.find::<String>(key).is_some_and(|real| real == events || real == leases) {
                 let text = format!(
                     "the probe cannot use the container in [source] {key}, which holds \
-                     real data; choose another one"
+                     real data"
                 );
-                return Err(Error::permanent(text));
+                return Err(Error::permanent(text).with_remedy("choose another one"));
             }
         }
         let set = [("container", events), ("lease_container", leases), ("event_ttl", "1h")];
@@ -162,14 +163,16 @@ fn read_config(section: &Section) -> CosmosConfig {
 }
 
 async fn collect_advice(store: &CosmosStore) -> Result<Advice> {
-    let attention = store.advice().await?.into_iter().map(Notice::from).collect();
-    let weaker = store.inner.account_warning.map(|text| Notice::from(text.to_owned()));
+    let attention = store.advice().await?;
+    let weaker = store.inner.account_warning.clone();
     let expiring = store.inner.default_ttl.map(|ttl| {
         Notice::from(format!(
-            "the container deletes every document without a ttl after {} s; unless you want that, \
-             set its time to live to \"On (no default)\" (defaultTtl -1)",
+            "the container deletes every document without a ttl after {} s",
             ttl.as_secs()
         ))
+        .with_remedy(
+            "unless you want that, set its time to live to \"On (no default)\" (defaultTtl -1)",
+        )
     });
     Ok(Advice { attention, weaker: weaker.into_iter().chain(expiring).collect() })
 }
@@ -247,7 +250,7 @@ mod tests {
         account.add_fault(fault).expect("a fault");
         let advice = collect_advice(&open_store(&account).await).await.expect("advice");
         assert_eq!(advice.weaker.len(), 1);
-        assert!(advice.weaker[0].text.contains("multi-region writes are not checked"));
+        assert!(advice.weaker[0].contains("multi-region writes are not checked"));
     }
 
     #[tokio::test]

@@ -17,8 +17,8 @@ use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
 use postrider_core::store::fenced_error;
 use postrider_core::{
-    Acquired, Epoch, Error, GroupName, Heartbeat, HeldLease, LeaseInfo, Leases, PartitionId,
-    RelayId, Renewal, Result, Timestamp,
+    Acquired, ConsumerName, Epoch, Error, GroupName, Heartbeat, HeldLease, LeaseInfo, Leases,
+    PartitionId, RelayId, Renewal, Result, Timestamp,
 };
 
 use crate::CosmosStore;
@@ -188,6 +188,13 @@ impl CosmosStore {
         }
         Err(contention_error("renew a lease"))
     }
+
+    async fn renew_leases(&self, leases: &[&HeldLease], ttl: Duration) -> Result<Vec<Renewal>> {
+        let renewals: Vec<_> = leases.iter().map(|lease| self.renew_one(lease, ttl)).collect();
+        // A failure must not cancel the other renewals, which would lose their ETags.
+        let answers: Vec<_> = stream::iter(renewals).buffered(MAX_RENEWALS).collect().await;
+        answers.into_iter().collect()
+    }
 }
 
 #[async_trait]
@@ -267,7 +274,7 @@ impl Leases for CosmosStore {
         leases: &[&HeldLease],
         ttl: Duration,
     ) -> Result<Heartbeat> {
-        let renewals = self.renew(leases, ttl).await?;
+        let renewals = self.renew_leases(leases, ttl).await?;
         // The caller learns of the renewals only when this call returns, so a slow read of the
         // group's state must not delay it.
         let timeout = ttl / NEWS_TIMEOUT_DIVISOR;
@@ -289,13 +296,6 @@ impl Leases for CosmosStore {
         Ok(Heartbeat { renewals, news })
     }
 
-    async fn renew(&self, leases: &[&HeldLease], ttl: Duration) -> Result<Vec<Renewal>> {
-        let renewals: Vec<_> = leases.iter().map(|lease| self.renew_one(lease, ttl)).collect();
-        // A failure must not cancel the other renewals, which would lose their ETags.
-        let answers: Vec<_> = stream::iter(renewals).buffered(MAX_RENEWALS).collect().await;
-        answers.into_iter().collect()
-    }
-
     /// Returns the time between two polls of other relays' leases. Each poll is a query, and costs
     /// request units.
     fn poll_interval(&self) -> Duration {
@@ -304,6 +304,16 @@ impl Leases for CosmosStore {
 
     fn idle_poll_interval(&self, ttl: Duration) -> Duration {
         if ttl > SHORT_TTL { ttl / POLLS_PER_TTL } else { POLL_INTERVAL }
+    }
+
+    /// Keeps no shared rate, so each relay takes a share in proportion to its partitions.
+    async fn reserve_rate(
+        &self,
+        _consumer: &ConsumerName,
+        _cost: Duration,
+        _max_ahead: Duration,
+    ) -> Result<Option<Duration>> {
+        Ok(None)
     }
 
     async fn release(&self, lease: &HeldLease) -> Result<()> {

@@ -15,7 +15,6 @@ mod cache;
 mod checkpoints;
 mod client;
 mod clock;
-mod compat;
 mod config;
 mod control;
 mod dead_letters;
@@ -38,7 +37,7 @@ use azure_data_cosmos::PartitionKey;
 use azure_data_cosmos::clients::ContainerClient;
 use azure_data_cosmos::models::TimeToLive;
 use futures_util::future::BoxFuture;
-use postrider_core::{PartitionId, Result, Timestamp, Topic};
+use postrider_core::{Notice, PartitionId, Result, Timestamp, Topic};
 
 use crate::checkpoints::document::CheckpointDocument;
 use crate::client::connect;
@@ -52,7 +51,6 @@ use crate::leases::document::RelayDocument;
 pub use append::{CosmosTransaction, Numbering, Outbox};
 pub use azure_data_cosmos;
 pub use client::imds::restart_without_imds;
-pub use compat::*;
 pub use config::{Auth, CosmosConfig};
 pub use error::cosmos_error;
 pub use inbox::CosmosInbox;
@@ -81,7 +79,7 @@ struct Inner {
     account: String,
     /// The warning that the account's settings could not be checked when the store was opened.
     #[cfg_attr(not(feature = "kind"), expect(dead_code, reason = "only the kind reports it"))]
-    account_warning: Option<&'static str>,
+    account_warning: Option<Notice>,
     database_name: String,
     connection: Arc<Connection>,
     container_name: String,

@@ -22,14 +22,14 @@ pub(crate) struct CheckpointDocument {
     /// The position in base64. `None` if the consumer has dead letters here but no checkpoint yet.
     pub(crate) position: Option<String>,
     pub(crate) published: u64,
-    /// The number of events that the sink's filter left out. A relay of an older release drops this
-    /// field when it writes the document, so no decision may depend on it.
+    /// The number of events that the sink's filter left out. A stored document may lack this field,
+    /// so no decision may depend on it.
     #[serde(default)]
     pub(crate) filtered: u64,
     pub(crate) dropped: u64,
     pub(crate) ended: bool,
-    /// When the consumer began, in seconds since 1970. An older release drops this field, and the
-    /// consumer then counts as old.
+    /// When the consumer began, in seconds since 1970. If the document lacks this field, the
+    /// consumer counts as old.
     #[serde(default)]
     pub(crate) began: u64,
     /// Whether the checkpoint has passed a possible loss that no operator has cleared.
@@ -39,7 +39,7 @@ pub(crate) struct CheckpointDocument {
     pub(crate) group: Option<String>,
     /// The partitions that continue this one. They are stored before `ended` is set, because dead
     /// letters move to them first. The name in the JSON must not change, because existing documents
-    /// and older releases use it.
+    /// use it.
     #[serde(default, rename = "heirs")]
     pub(crate) successors: Vec<StoredSuccessor>,
 }

@@ -14,7 +14,7 @@ use azure_core::hmac::hmac_sha256;
 use azure_core::http::{AsyncRawResponse, Method, Request, Url, new_http_client};
 use azure_core::time::{OffsetDateTime, to_rfc7231};
 use futures_util::TryStreamExt;
-use postrider_core::{Error, Result};
+use postrider_core::{Error, Notice, Result};
 use postrider_transport::AccessToken;
 use serde_json::Value;
 
@@ -29,10 +29,14 @@ const MAX_BODY_BYTES: usize = 1 << 20;
 /// The consistency levels at which a relay that takes over may not see its predecessor's writes.
 const TOO_WEAK: [&str; 2] = ["Eventual", "ConsistentPrefix"];
 
-/// The warning for an account whose settings could not be read.
-pub(crate) const UNCHECKED: &str = "the account's settings could not be read, so its consistency \
-    and multi-region writes are not checked, and a wrong value can lose events; make sure that \
-    consistency is Session or stronger and that multi-region writes are off";
+/// Returns the warning for an account whose settings could not be read.
+pub(crate) fn describe_unchecked() -> Notice {
+    let problem = "the account's settings could not be read, so its consistency and multi-region \
+        writes are not checked, and a wrong value can lose events";
+    Notice::new(None, problem).with_remedy(
+        "make sure that consistency is Session or stronger and that multi-region writes are off",
+    )
+}
 
 /// Refuses an account in which two relays could both hold a lease, or could read outdated data.
 /// Returns `false` if the settings could not be read.

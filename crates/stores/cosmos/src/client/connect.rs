@@ -13,7 +13,7 @@ use azure_data_cosmos::options::{OperationOptions, Region};
 use azure_data_cosmos::{
     AccountEndpoint, AccountReference, CosmosClient, CosmosClientBuilder, RoutingStrategy,
 };
-use postrider_core::{Error, Result};
+use postrider_core::{Error, Notice, Result};
 
 use crate::client::account;
 use crate::client::charge::ChargeObserver;
@@ -34,7 +34,7 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) async fn open(
     config: &CosmosConfig,
     health: &Arc<AccountHealth>,
-) -> Result<(Containers, ContainerProperties, Option<&'static str>)> {
+) -> Result<(Containers, ContainerProperties, Option<Notice>)> {
     config.check()?;
     let token = match ensure_credential(config, health)? {
         Some(credential) => Some(credential.token().await?),
@@ -53,8 +53,8 @@ pub(crate) async fn open(
     check_ttl(&config.container, &properties)?;
     check_leases(config, &containers.leases).await?;
     // The warning comes last, so that an unreachable account is reported only by its error.
-    let warning = (!is_checked).then_some(account::UNCHECKED);
-    if let Some(warning) = warning {
+    let warning = (!is_checked).then(account::describe_unchecked);
+    if let Some(warning) = &warning {
         tracing::warn!(event = "cosmos_account_check_skipped", "{warning}");
     }
     Ok((containers, properties, warning))
@@ -103,11 +103,11 @@ async fn check_leases(config: &CosmosConfig, container: &ContainerClient) -> Res
     match properties.default_ttl {
         TimeToLive::NoDefault => Ok(()),
         _ => Err(Error::permanent(format!(
-            "lease_container: {:?} must have the default time to live \"On (no default)\" \
-             (defaultTtl -1); otherwise checkpoints expire, or the documents of stopped relays \
-             are never removed",
+            "lease_container: {:?} has the wrong default time to live, so checkpoints would \
+             expire, or the documents of stopped relays would never be removed",
             config.lease_container
-        ))),
+        ))
+        .with_remedy("set it to \"On (no default)\" (defaultTtl -1)")),
     }
 }
 

@@ -8,9 +8,8 @@ use std::collections::HashSet;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use postrider_core::{
-    AttemptLog, ConsumerName, DeadLetter, DeadLetterHead, DeadLetterId, Entry, Error, Event,
-    EventId, EventType, HeldLease, Key, Malformed, NewDeadLetter, PartitionId, Result, Timestamp,
-    Topic,
+    ConsumerName, DeadLetter, DeadLetterHead, DeadLetterId, Entry, Error, Event, EventId,
+    EventType, HeldLease, Key, Malformed, NewDeadLetter, PartitionId, Result, Timestamp, Topic,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -60,8 +59,8 @@ pub(crate) struct DeadLetterDocument {
     /// The event's size as `BatchLimit::bytes` counts it (`Entry::cost_bytes`).
     #[serde(default)]
     pub(crate) bytes: usize,
-    /// The event's id, so that a list need not load the content. A relay of an older release writes
-    /// neither this field nor `event_type` and `attempt_log`.
+    /// The event's id, so that a list need not load the content. A stored document may lack this
+    /// field, `event_type` and `attempt_log`.
     pub(crate) event_id: Option<EventId>,
     pub(crate) event_type: Option<EventType>,
     pub(crate) attempt_log: Option<String>,
@@ -124,12 +123,7 @@ pub(crate) fn build_letter_id(consumer: &str, entry: &Entry) -> String {
 }
 
 impl DeadLetterDocument {
-    pub(crate) fn prepare(
-        consumer: &str,
-        partition: &str,
-        new: &NewDeadLetter,
-        log: Option<&AttemptLog>,
-    ) -> Self {
+    pub(crate) fn prepare(consumer: &str, partition: &str, new: &NewDeadLetter) -> Self {
         let content = encode_content(&new.entry);
         let letter = Self {
             id: build_letter_id(consumer, &new.entry),
@@ -150,7 +144,7 @@ impl DeadLetterDocument {
             bytes: new.entry.cost_bytes(),
             event_id: new.entry.event().map(Event::id),
             event_type: new.entry.event().map(Event::event_type).cloned(),
-            attempt_log: log.and_then(AttemptLog::encode),
+            attempt_log: new.log.encode(),
         };
         if content.len() <= MAX_PART_BYTES {
             return letter.with_content(&content);
@@ -213,8 +207,8 @@ pub(crate) fn decode_dead_letter(stored: &Versioned<DeadLetterDocument>) -> Resu
     })
 }
 
-/// Decodes a document that was selected with [`SUMMARY`]. Returns `None` if a relay of an older
-/// release wrote the document, so that the event's id and type are only in its content.
+/// Decodes a document that was selected with [`SUMMARY`]. Returns `None` if the document has no
+/// properties for the event's id and type, which are then only in its content.
 pub(crate) fn decode_head(stored: Versioned<DeadLetterDocument>) -> Result<Option<DeadLetterHead>> {
     let head = DeadLetterHead::from(&decode_dead_letter(&stored)?);
     let DeadLetterDocument { event_id, event_type, malformed, .. } = stored.body;
@@ -253,7 +247,6 @@ pub(crate) async fn park(
     lease: &HeldLease,
     consumer: &ConsumerName,
     letters: &[NewDeadLetter],
-    logs: &[AttemptLog],
 ) -> Result<(Vec<Write>, u64)> {
     let partition = lease.partition().as_str();
     let mut writes = Vec::new();
@@ -268,7 +261,7 @@ pub(crate) async fn park(
     let first = numbers.as_ref().map_or(0, |found| found.body.last);
     let mut last = first;
     let mut unique_ids = HashSet::new();
-    for (at, new) in letters.iter().enumerate() {
+    for new in letters {
         let id = build_letter_id(consumer.as_str(), &new.entry);
         if !unique_ids.insert(id.clone()) {
             continue;
@@ -282,7 +275,7 @@ pub(crate) async fn park(
             continue;
         }
         last += 1;
-        let prepared = DeadLetterDocument::prepare(consumer.as_str(), partition, new, logs.get(at));
+        let prepared = DeadLetterDocument::prepare(consumer.as_str(), partition, new);
         let letter = DeadLetterDocument { number: last, ..prepared };
         writes.push(control.plan_write(LETTER, &id, &letter, None)?);
     }

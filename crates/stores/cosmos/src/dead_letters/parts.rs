@@ -90,9 +90,11 @@ pub(crate) async fn load_whole(
         let bytes = part.and_then(|part| BASE64.decode(part.body.data).ok());
         content.extend(bytes.ok_or_else(|| {
             Error::corrupt(format!(
-                "part {index} of dead letter {} is missing or unreadable; drop the dead letter, \
-                 or restore the document {}",
-                body.number,
+                "part {index} of dead letter {} is missing or unreadable",
+                body.number
+            ))
+            .with_remedy(format!(
+                "drop the dead letter, or restore the document {}",
                 build_part_id(&body.id, index)
             ))
         })?);

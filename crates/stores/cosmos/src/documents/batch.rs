@@ -60,10 +60,10 @@ pub(crate) fn check(inner: &Inner, work: &PendingCommit) -> Result<(), DocumentE
 fn check_partition_key(work: &PendingCommit, id: &str, key: &str) -> Result<()> {
     if key != work.partition_key {
         return Err(Error::permanent(format!(
-            "{id} has the partition key {key:?}, but its batch has {:?}; a batch covers one \
-             logical partition, so use one batch per key",
+            "{id} has the partition key {key:?}, but its batch has {:?}",
             work.partition_key
-        )));
+        ))
+        .with_remedy("a batch covers one logical partition, so use one batch per key"));
     }
     Ok(())
 }
@@ -171,8 +171,8 @@ impl CosmosStore {
             }
         };
         let Ok(answer) = answer.into_model() else {
-            let unread = "save the documents: the response can't be parsed; try again";
-            return Ok(BatchOutcome::Failed(Error::transient(unread)));
+            let unread = "save the documents: the response can't be parsed";
+            return Ok(BatchOutcome::Failed(Error::transient(unread).with_remedy("try again")));
         };
         batch.read_outcome(answer.results())
     }
@@ -203,9 +203,11 @@ impl Batch {
         let Some(at) = results.iter().position(is_own_failure) else {
             let all = results.len() == self.operations;
             if !all || !results.iter().all(TransactionalBatchOperationResult::is_success) {
-                let unclear = "save the documents: the response does not say which operation \
-                     failed; try again";
-                return Ok(BatchOutcome::Failed(Error::transient(unclear)));
+                let unclear =
+                    "save the documents: the response does not say which operation failed";
+                return Ok(BatchOutcome::Failed(
+                    Error::transient(unclear).with_remedy("try again"),
+                ));
             }
             let etags = results.iter().map(|result| result.etag().unwrap_or_default().to_owned());
             return Ok(BatchOutcome::Saved(etags.collect()));

@@ -161,12 +161,14 @@ pub(crate) fn decode_entry(
 fn decode_event(document: &Value, key: &Key, default_topic: &Topic) -> Result<Event> {
     let id = read_text(document, "id").unwrap_or_default();
     let id = Uuid::parse_str(id).map_err(|_| {
-        Error::corrupt("id is not a UUID; the writer must give each event its own UUID")
+        Error::corrupt("id is not a UUID")
+            .with_remedy("the writer must give each event its own UUID")
     })?;
     let payload = decode_payload(document)?;
     let action = document.get("data").and_then(|data| read_text(data, ACTION));
     let event_type = read_text(document, "eventType").or(action).ok_or_else(|| {
-        Error::corrupt("the event has no type; the writer must set eventType or data.action")
+        Error::corrupt("the event has no type")
+            .with_remedy("the writer must set eventType or data.action")
     })?;
     let topic = match document.get("topic") {
         None | Some(Value::Null) => default_topic.clone(),

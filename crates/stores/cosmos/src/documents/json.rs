@@ -97,33 +97,34 @@ pub(crate) fn to_json(document: &Document, last_seq: Option<u64>) -> Result<Valu
     let id = &document.id;
     check_id(id)?;
     if [EVENT_TYPE, NOTE_TYPE].contains(&document.document_type.as_str()) || is_note_id(id) {
-        return Err(Error::permanent(format!(
-            "document {id} has a reserved type or id; do not use the types {EVENT_TYPE} and \
-             {NOTE_TYPE}, or an id that starts with {NOTE_PREFIX}, a UUID and a hyphen"
-        )));
+        return Err(Error::permanent(format!("document {id} has a reserved type or id"))
+            .with_remedy(format!(
+                "do not use the types {EVENT_TYPE} and {NOTE_TYPE}, or an id that starts with \
+                 {NOTE_PREFIX}, a UUID and a hyphen"
+            )));
     }
     let ttl = document.ttl_seconds;
     if ttl != -1 && !(1..=i64::from(i32::MAX)).contains(&ttl) {
-        return Err(Error::permanent(format!(
-            "document {id} has a time to live of {ttl} s; use -1 (never expires) or 1 to {}",
-            i32::MAX
-        )));
+        return Err(Error::permanent(format!("document {id} has a time to live of {ttl} s"))
+            .with_remedy(format!("use -1 (never expires) or 1 to {}", i32::MAX)));
     }
     let data: Value = serde_json::from_slice(&document.data).map_err(|error| {
         Error::permanent(format!("the data of document {id} is not valid JSON")).with_source(error)
     })?;
     if !is_readable(&data, MAX_DATA_LEVELS) {
         return Err(Error::permanent(format!(
-            "the data of document {id} is nested more than {MAX_DATA_LEVELS} levels deep, or has \
-             a property name that starts with {PARSER_PREFIX}; the change feed could not read \
-             it; store the value as a string"
-        )));
+            "the data of document {id} is nested more than {MAX_DATA_LEVELS} levels deep, or \
+             has a property name that starts with {PARSER_PREFIX}; the change feed could not \
+             read it"
+        ))
+        .with_remedy("store the value as a string"));
     }
     if !has_exact_numbers(&data) {
         return Err(Error::permanent(format!(
-            "the data of document {id} has a number of 2^53 or more, which Azure Cosmos DB would \
-             round; store it as a string"
-        )));
+            "the data of document {id} has a number of 2^53 or more, which Azure Cosmos DB \
+             would round"
+        ))
+        .with_remedy("store it as a string"));
     }
     let mut json =
         json!({ "id": id, "partitionKey": document.partition_key, "type": document.document_type });
@@ -147,9 +148,8 @@ fn is_note_id(id: &str) -> bool {
 /// Refuses an id that can't be part of a URL path.
 pub(crate) fn check_id(id: &str) -> Result<()> {
     if id.is_empty() || id.len() > MAX_ID_BYTES || id.contains(ILLEGAL_IN_ID) {
-        return Err(Error::permanent(format!(
-            "document id {id:?} is not valid; use 1 to {MAX_ID_BYTES} bytes without / \\ ? #"
-        )));
+        return Err(Error::permanent(format!("document id {id:?} is not valid"))
+            .with_remedy(format!("use 1 to {MAX_ID_BYTES} bytes without / \\ ? #")));
     }
     Ok(())
 }

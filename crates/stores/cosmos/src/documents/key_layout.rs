@@ -105,10 +105,10 @@ impl KeyLayout {
             .collect();
         if levels.len() < self.0.len() {
             return Err(Error::permanent(format!(
-                "the key {key:?} needs one value for each partition key path ({}); join the \
-                 values with '{SEPARATOR}'",
+                "the key {key:?} needs one value for each partition key path ({})",
                 self.to_paths().join(", ")
-            )));
+            ))
+            .with_remedy(format!("join the values with '{SEPARATOR}'")));
         }
         Ok(levels)
     }

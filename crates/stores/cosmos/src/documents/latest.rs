@@ -37,8 +37,10 @@ impl CosmosStore {
             Err(error) => return Err(cosmos_error(READ, &error)),
         };
         let answer: TransactionalBatchResponse = answer.into_model().map_err(map_error(READ))?;
-        let unclear =
-            || Error::transient(format!("{READ}: the response has no document; try again"));
+        let unclear = || {
+            Error::transient(format!("{READ}: the response has no document"))
+                .with_remedy("try again")
+        };
         let [result] = answer.results() else { return Err(unclear()) };
         match (result.status_code(), result.substatus_code()) {
             (NOT_FOUND, None | Some(0)) => Ok(None),

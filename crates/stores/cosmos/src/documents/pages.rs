@@ -95,9 +95,9 @@ impl CosmosStore {
         });
         token.ok_or_else(|| {
             Error::permanent(
-                "the continuation token does not belong to this store and document type; start \
-                 again at the first page",
+                "the continuation token does not belong to this store and document type",
             )
+            .with_remedy("start again at the first page")
         })
     }
 }

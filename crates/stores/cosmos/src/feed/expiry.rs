@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use postrider_core::{Checkpoints, ConsumerProgress, PartitionId, Result, Timestamp, pluralise};
+use postrider_core::{ConsumerProgress, Notice, PartitionId, Result, Timestamp, pluralise};
 
 use crate::CosmosStore;
 use crate::checkpoints::document::{CheckpointDocument, list_checkpoints};
@@ -69,15 +69,17 @@ impl Expiry {
     }
 }
 
-fn describe_urgency((progress, expiry): &(ConsumerProgress, Expiry)) -> Option<String> {
+fn describe_urgency((progress, expiry): &(ConsumerProgress, Expiry)) -> Option<Notice> {
     let when = match expiry.urgent?.as_secs() {
         0 => "are past their time to live".to_owned(),
         seconds => format!("expire in {seconds} s"),
     };
-    Some(format!(
-        "consumer {} has undelivered events in range {} that {when}; let the consumer catch up, \
-         and do not change the events' documents, because that reorders them",
-        progress.consumer, progress.partition
+    let ConsumerProgress { consumer, partition, .. } = progress;
+    let problem =
+        format!("consumer {consumer} has undelivered events in range {partition} that {when}");
+    Some(Notice::from(problem).with_remedy(
+        "let the consumer catch up, and do not change the events' documents, because that \
+         reorders them",
     ))
 }
 
@@ -141,16 +143,15 @@ impl CosmosStore {
     }
 
     /// Describes each consumer whose checkpoint has passed a possible loss.
-    pub(crate) async fn describe_losses(&self) -> Result<Vec<String>> {
+    pub(crate) async fn describe_losses(&self) -> Result<Vec<Notice>> {
         let mut all = list_checkpoints(&self.inner.control, None).await?;
         all.retain(|found| found.body.has_loss);
         all.dedup_by(|one, other| one.body.consumer == other.body.consumer);
         let selection = self.inner.selection.get().map_or("", String::as_str);
         let describe = |name: &str| {
-            format!(
-                "consumer {name}: {POSSIBLE_LOSS}; {LOSS_REMEDY}; then run postrider consumers \
-                 clear-loss {name:?}{selection}"
-            )
+            Notice::from(format!("consumer {name}: {POSSIBLE_LOSS}")).with_remedy(format!(
+                "{LOSS_REMEDY}; then run postrider consumers clear-loss {name:?}{selection}"
+            ))
         };
         Ok(all.iter().map(|found| describe(&found.body.consumer)).collect())
     }
@@ -187,26 +188,28 @@ impl CosmosStore {
         }
     }
 
-    /// Returns the current warnings for an operator: one sentence each, with the remedy.
+    /// Returns the current warnings for an operator.
     ///
     /// # Errors
     /// When the containers can't be read.
-    pub async fn advice(&self) -> Result<Vec<String>> {
+    pub async fn advice(&self) -> Result<Vec<Notice>> {
         let all = self.list_progress().await?;
-        let mut warnings: Vec<String> = all.iter().filter_map(describe_urgency).collect();
+        let mut warnings: Vec<_> = all.iter().filter_map(describe_urgency).collect();
         let behind = all.iter().filter(|(_, expiry)| expiry.has_loss_ahead);
         let behind = BTreeSet::from_iter(behind.map(|(progress, _)| &progress.consumer));
         warnings.extend(behind.into_iter().map(|name| {
-            format!(
+            let problem = format!(
                 "events may have expired, because consumer {name} is behind by more than their \
-                 time to live; let the consumer catch up, or remove it"
-            )
+                 time to live"
+            );
+            Notice::from(problem).with_remedy("let the consumer catch up, or remove it")
         }));
-        warnings.extend(self.list_losses().await?);
+        warnings.extend(self.describe_losses().await?);
         let expired = self.lock_expiry().expired;
         if expired > 0 {
             let events = pluralise(expired, "event");
-            warnings.push(format!("{events} expired unread; {LOSS_REMEDY}"));
+            warnings
+                .push(Notice::from(format!("{events} expired unread")).with_remedy(LOSS_REMEDY));
         }
         Ok(warnings)
     }

@@ -70,7 +70,7 @@ pub(crate) struct TokenPosition {
     #[serde(rename = "p", default, skip_serializing_if = "Fingerprints::is_empty")]
     passed: Fingerprints,
     /// A count and checksum of the events that were read after `passed` had reached
-    /// `MAX_FINGERPRINTS`. An older release ignores this field, and delivers these events again.
+    /// `MAX_FINGERPRINTS`.
     #[serde(rename = "m", default, skip_serializing_if = "ReadRun::is_empty")]
     run: ReadRun,
 }

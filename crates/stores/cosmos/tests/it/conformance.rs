@@ -13,13 +13,14 @@ use postrider_conformance::source::SourceHarness;
 use postrider_conformance::store::{
     PositionTime, PruneUnit, StoreFeatures, StoreHarness, Support, WriterConcurrency,
 };
+use postrider_core::store::CountedBy;
 use postrider_core::{
     Acquired, AttemptLog, BatchLimit, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress,
     DeadLetter, DeadLetterFilter, DeadLetterHead, DeadLetterId, DeadLetterState, DeadLetters,
     DocumentBatch, DocumentError, DocumentOperation, DocumentPage, DocumentRead, DocumentStore,
     ETag, Error, EventId, Feed, FeedPage, FeedSource, GroupName, Heartbeat, HeldLease, History,
-    HistoryRow, Key, LeaseInfo, Leases, NewDeadLetter, NewEvent, PageRequest, PartitionId,
-    PollInterval, Position, Pruned, RelayId, Renewal, Result, Retention, RetentionPolicy,
+    HistoryRow, Key, LaterEvents, LeaseInfo, Leases, NewDeadLetter, NewEvent, PageRequest,
+    PartitionId, PollInterval, Position, Pruned, RelayId, Result, Retention, RetentionPolicy,
     SavedDocument, Source, Successor, Tally, Timestamp,
 };
 use postrider_store_cosmos::{CosmosStore, azure_data_cosmos};
@@ -69,6 +70,10 @@ impl NumberedStore {
 
 #[async_trait]
 impl Feed for NumberedStore {
+    fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
+        self.0.later_events()
+    }
+
     fn identity(&self) -> String {
         self.0.identity()
     }
@@ -149,12 +154,6 @@ impl Leases for NumberedStore {
         })
     }
 
-    async fn renew(&self, leases: &[&HeldLease], ttl: Duration) -> Result<Vec<Renewal>> {
-        let leases: Vec<HeldLease> =
-            leases.iter().map(|lease| Self::to_range_lease(lease)).collect();
-        self.0.renew(&leases.iter().collect::<Vec<_>>(), ttl).await
-    }
-
     async fn heartbeat(
         &self,
         group: &GroupName,
@@ -175,6 +174,15 @@ impl Leases for NumberedStore {
         let named =
             |lease: LeaseInfo| LeaseInfo { partition: Self::to_number(lease.partition), ..lease };
         Ok(leases.map(named).collect())
+    }
+
+    async fn reserve_rate(
+        &self,
+        consumer: &ConsumerName,
+        cost: Duration,
+        max_ahead: Duration,
+    ) -> Result<Option<Duration>> {
+        self.0.reserve_rate(consumer, cost, max_ahead).await
     }
 }
 
@@ -224,17 +232,6 @@ impl Checkpoints for NumberedStore {
         self.0.rename_consumer(old, new).await
     }
 
-    async fn advance_filtered(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        to: &Position,
-        tally: Tally,
-        filtered: u64,
-    ) -> Result<()> {
-        self.0.advance_filtered(&Self::to_range_lease(lease), consumer, to, tally, filtered).await
-    }
-
     async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {
         self.0.count_filtered().await
     }
@@ -268,15 +265,14 @@ impl DeadLetters for NumberedStore {
         self.0.count_blocking(consumer, &Self::to_range(partition)).await
     }
 
-    async fn released_after(
+    async fn released(
         &self,
         consumer: &ConsumerName,
         partition: &PartitionId,
-        after: DeadLetterId,
+        after: Option<DeadLetterId>,
         limit: BatchLimit,
     ) -> Result<Vec<DeadLetter>> {
-        let letters =
-            self.0.released_after(consumer, &Self::to_range(partition), after, limit).await?;
+        let letters = self.0.released(consumer, &Self::to_range(partition), after, limit).await?;
         Ok(letters.into_iter().map(Self::renumber_dead_letter).collect())
     }
 
@@ -285,28 +281,9 @@ impl DeadLetters for NumberedStore {
         lease: &HeldLease,
         consumer: &ConsumerName,
         ids: &[DeadLetterId],
+        counted_by: CountedBy,
     ) -> Result<()> {
-        self.0.resolve(&Self::to_range_lease(lease), consumer, ids).await
-    }
-
-    async fn resolve_uncounted(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        ids: &[DeadLetterId],
-    ) -> Result<u64> {
-        self.0.resolve_uncounted(&Self::to_range_lease(lease), consumer, ids).await
-    }
-
-    async fn refuse(
-        &self,
-        lease: &HeldLease,
-        id: DeadLetterId,
-        state: DeadLetterState,
-        reason: &str,
-        attempts: u32,
-    ) -> Result<()> {
-        self.0.refuse(&Self::to_range_lease(lease), id, state, reason, attempts).await
+        self.0.resolve(&Self::to_range_lease(lease), consumer, ids, counted_by).await
     }
 
     async fn list(
@@ -341,17 +318,7 @@ impl DeadLetters for NumberedStore {
         Ok(letter.map(Self::renumber_dead_letter))
     }
 
-    async fn park_with_logs(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        letters: &[NewDeadLetter],
-        logs: &[AttemptLog],
-    ) -> Result<u64> {
-        self.0.park_with_logs(&Self::to_range_lease(lease), consumer, letters, logs).await
-    }
-
-    async fn refuse_with_log(
+    async fn refuse(
         &self,
         lease: &HeldLease,
         id: DeadLetterId,
@@ -360,7 +327,7 @@ impl DeadLetters for NumberedStore {
         attempts: u32,
         log: &AttemptLog,
     ) -> Result<()> {
-        self.0.refuse_with_log(&Self::to_range_lease(lease), id, state, reason, attempts, log).await
+        self.0.refuse(&Self::to_range_lease(lease), id, state, reason, attempts, log).await
     }
 
     async fn attempt_log(&self, id: DeadLetterId) -> Result<AttemptLog> {
@@ -448,7 +415,6 @@ pub(crate) struct CosmosHarness(Fixture);
 impl StoreHarness for CosmosHarness {
     type Store = NumberedStore;
     type Transaction = Vec<NewEvent>;
-    const REQUIRES_OPTIONAL: bool = true;
 
     async fn fresh(partitions: u32) -> Self {
         Self(Fixture::new(partitions).await)

@@ -6,9 +6,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use postrider_conformance::samples::{consumer, event, group, relay};
+use postrider_core::store::CountedBy;
 use postrider_core::{
-    Acquired, Checkpoints, ContentType, DeadLetterFilter, DeadLetterState, DeadLetters, Entry,
-    ErrorKind, EventType, Feed, HeldLease, History, Key, Leases, Malformed, NewDeadLetter,
+    Acquired, AttemptLog, Checkpoints, ContentType, DeadLetterFilter, DeadLetterState, DeadLetters,
+    Entry, ErrorKind, EventType, Feed, HeldLease, History, Key, Leases, Malformed, NewDeadLetter,
     NewEvent, PartitionId, Position, Successor, Tally, Timestamp, Topic,
 };
 use postrider_servers::wait;
@@ -34,7 +35,13 @@ pub(crate) async fn acquire_lease(
 
 pub(crate) fn parked(entry: Entry) -> NewDeadLetter {
     let reason = "refused".to_owned();
-    NewDeadLetter { entry, state: DeadLetterState::Parked, reason, attempts: 1 }
+    NewDeadLetter {
+        entry,
+        state: DeadLetterState::Parked,
+        reason,
+        attempts: 1,
+        log: AttemptLog::default(),
+    }
 }
 
 /// How many documents the lease container has of a kind.
@@ -91,16 +98,16 @@ async fn a_letter_of_nearly_two_megabytes_is_kept_whole() {
     let Entry::Malformed(found) = &listed[1].entry else { panic!("no event") };
     assert!(found.raw == broken.raw && found.reason == broken.reason);
 
-    store
-        .advance(&lease, &consumer("sink"), &end, Tally { published: 0, parked: 0 })
-        .await
-        .expect("advanced");
+    store.advance(&lease, &consumer("sink"), &end, Tally::default()).await.expect("advanced");
     store.requeue(&all).await.expect("requeued");
-    let released = store.released(&consumer("sink"), &partition, WHOLE).await.expect("read");
+    let released = store.released(&consumer("sink"), &partition, None, WHOLE).await.expect("read");
     let [letter] = &released[..] else { panic!("the event alone is sent again") };
     let Entry::Record(found) = &letter.entry else { panic!("an event") };
     assert!(found.event == record.event);
-    store.resolve(&lease, &consumer("sink"), &[letter.id]).await.expect("resolved");
+    store
+        .resolve(&lease, &consumer("sink"), &[letter.id], CountedBy::Removal)
+        .await
+        .expect("resolved");
     assert_eq!(
         (count_documents(&fixture, "letter").await, count_documents(&fixture, "part").await),
         (1, 2)
@@ -140,9 +147,7 @@ async fn a_heartbeat_brings_what_a_relay_at_rest_has_to_know() {
     let (records, end, _) = read_from(one, &partition, &Position::START, WHOLE).await;
     let letter = parked(Entry::Record(records[0].clone()));
     one.park(&lease, &consumer("sink"), &[letter]).await.expect("parked");
-    one.advance(&lease, &consumer("sink"), &end, Tally { published: 0, parked: 0 })
-        .await
-        .expect("advanced");
+    one.advance(&lease, &consumer("sink"), &end, Tally::default()).await.expect("advanced");
     assert!(!beat().await.requeued);
     other.requeue(&DeadLetterFilter::default()).await.expect("requeued");
     assert!(beat().await.requeued);
@@ -183,7 +188,7 @@ async fn who_takes_over_is_decided_once() {
     let lease = acquire_lease(store, &partition, "one").await;
     let letters: Vec<_> = records.iter().map(|r| parked(Entry::Record(r.clone()))).collect();
     store.park(&lease, &sink, &letters).await.expect("parked");
-    store.advance(&lease, &sink, &end, Tally { published: 0, parked: 0 }).await.expect("advanced");
+    store.advance(&lease, &sink, &end, Tally::default()).await.expect("advanced");
     let named = |names: &[&str]| -> Vec<Successor> {
         let partition = |name: &&str| PartitionId::new(*name).expect("valid");
         let made = names.iter().map(partition);

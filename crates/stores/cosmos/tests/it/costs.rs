@@ -95,12 +95,13 @@ async fn a_slow_renewal_holds_up_no_other() {
         let all = fixture.store.leases(&group("g")).await.expect("listed");
         all.iter().filter(|lease| lease.remaining > ttl / 2).count() >= 3
     });
-    let mut renewing = fixture.store.renew(&leases, ttl);
+    let group = group("g");
+    let mut renewing = fixture.store.heartbeat(&group, &leases, ttl);
     tokio::select! {
         () = renewed => {}
         _ = &mut renewing => panic!("the others were renewed only after the slow one"),
     }
-    assert_eq!(renewing.await.expect("renewed"), [Renewal::Renewed; 4]);
+    assert_eq!(renewing.await.expect("renewed").renewals, [Renewal::Renewed; 4]);
 }
 
 #[tokio::test]

@@ -50,7 +50,7 @@ async fn start_consumer(fixture: &Fixture) -> HeldLease {
 }
 
 async fn read_advice(store: &CosmosStore) -> String {
-    store.advice().await.expect("advice").concat()
+    store.advice().await.expect("advice").into_iter().map(String::from).collect()
 }
 
 /// Waits until the database's clock, which counts whole seconds, has certainly moved.
