@@ -69,7 +69,7 @@ fn try_advance(
     lease: &HeldLease,
     consumer: &ConsumerName,
     to: &Position,
-    (tally, filtered): (Tally, u64),
+    tally: Tally,
     now_ms: i64,
 ) -> Result<bool> {
     let moved = prepare(tx, "move the checkpoint", ADVANCE)?.execute((
@@ -79,7 +79,7 @@ fn try_advance(
         to_i64(tally.published),
         lease.group().as_str(),
         now_ms,
-        to_i64(filtered),
+        to_i64(tally.filtered),
     ))?;
     Ok(moved > 0)
 }
@@ -188,22 +188,11 @@ impl Checkpoints for SqliteStore {
         to: &Position,
         tally: Tally,
     ) -> Result<()> {
-        self.advance_filtered(lease, consumer, to, tally, 0).await
-    }
-
-    async fn advance_filtered(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        to: &Position,
-        tally: Tally,
-        filtered: u64,
-    ) -> Result<()> {
         to.to_ulid()?;
         let consumer = consumer.clone();
         let to = to.clone();
         self.write_fenced(lease, move |tx, lease, now_ms| {
-            if !try_advance(tx, lease, &consumer, &to, (tally, filtered), now_ms)? {
+            if !try_advance(tx, lease, &consumer, &to, tally, now_ms)? {
                 return Err(moved_back_error(consumer.as_str(), lease.partition(), &to));
             }
             Ok(())
@@ -221,11 +210,9 @@ impl Checkpoints for SqliteStore {
         let now_ms = self.inner.clock.wall_ms();
         self.write_tx(move |tx| {
             let mut moved = Vec::new();
-            for Advance { lease, to, tally, filtered } in &advances {
+            for Advance { lease, to, tally } in &advances {
                 to.to_ulid()?;
-                if is_newest(tx, lease)?
-                    && try_advance(tx, lease, &consumer, to, (*tally, *filtered), now_ms)?
-                {
+                if is_newest(tx, lease)? && try_advance(tx, lease, &consumer, to, *tally, now_ms)? {
                     moved.push(lease.partition().clone());
                 }
             }

@@ -107,7 +107,7 @@ impl ReadConnection {
     pub(crate) fn open(options: &SqliteConfig, file: &FileWatch) -> Result<Self> {
         let replaced_at = file.get_replaced_at();
         if file.has_new_file()? {
-            return Err(file.describe("was just replaced; try again"));
+            return Err(file.describe("was just replaced").with_remedy("try again"));
         }
         Ok(Self { connection: connect(options)?, replaced_at })
     }
@@ -125,9 +125,8 @@ fn follow_file(writer: &mut Connection, options: &SqliteConfig, file: &FileWatch
         return Ok(());
     }
     let new = open_replacement(writer, options).map_err(|error| {
-        let problem = "was replaced by a file that Postrider can't use; check the new file and \
-             restart";
-        file.describe(problem).with_source(error)
+        let problem = "was replaced by a file that Postrider can't use";
+        file.describe(problem).with_remedy("check the new file and restart").with_source(error)
     })?;
     file.accept_new_file()?;
     // This closes the old file. SQLite notices that it has moved, and leaves the new `-wal` file

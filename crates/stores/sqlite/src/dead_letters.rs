@@ -36,7 +36,6 @@ fn insert(
     consumer: &str,
     partition: &str,
     letter: &NewDeadLetter,
-    log: Option<&AttemptLog>,
     now_ms: i64,
 ) -> Result<usize> {
     let entry = &letter.entry;
@@ -59,7 +58,7 @@ fn insert(
         event.map(|event| event.content_type().as_str()),
         event.and_then(|event| encode_headers(event.headers())),
         entry.payload(),
-        log.and_then(AttemptLog::encode),
+        letter.log.encode(),
     ])
 }
 
@@ -113,33 +112,6 @@ impl SqliteStore {
                 .map_err(map_error("change the dead letters' state"))
         });
         Ok(changed.await? as u64)
-    }
-
-    async fn remove_delivered(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        ids: &[DeadLetterId],
-        counted_by: CountedBy,
-    ) -> Result<()> {
-        let is_counted = counted_by == CountedBy::Removal;
-        let consumer = consumer.clone();
-        let ids = ids.to_vec();
-        self.write_fenced(lease, move |tx, lease, now_ms| {
-            let consumer = consumer.as_str();
-            let partition = lease.partition().as_str();
-            let sql = "DELETE FROM main.postrider_dead_letter
-                WHERE number = ?1 AND consumer = ?2 AND partition = ?3";
-            let mut statement = prepare(tx, "remove the delivered dead letters", sql)?;
-            let mut published = 0;
-            for id in ids {
-                let gone = statement.execute((to_i64(id.get()), consumer, partition));
-                published += gone? as u64;
-            }
-            let published = if is_counted { published } else { 0 };
-            checkpoints::count(tx, consumer, partition, published, 0, now_ms)
-        })
-        .await
     }
 }
 
@@ -207,27 +179,16 @@ impl DeadLetters for SqliteStore {
         consumer: &ConsumerName,
         letters: &[NewDeadLetter],
     ) -> Result<u64> {
-        self.park_with_logs(lease, consumer, letters, &[]).await
-    }
-
-    async fn park_with_logs(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        letters: &[NewDeadLetter],
-        logs: &[AttemptLog],
-    ) -> Result<u64> {
         let consumer = consumer.clone();
         let letters = letters.to_vec();
-        let logs = logs.to_vec();
         self.write_fenced(lease, move |tx, lease, now_ms| {
             let consumer = consumer.as_str();
             let partition = lease.partition().as_str();
             // This creates the consumer's checkpoint row, which holds back retention.
             checkpoints::count(tx, consumer, partition, 0, 0, now_ms)?;
             let mut added = 0;
-            for (at, letter) in letters.iter().enumerate() {
-                added += insert(tx, consumer, partition, letter, logs.get(at), now_ms)? as u64;
+            for letter in &letters {
+                added += insert(tx, consumer, partition, letter, now_ms)? as u64;
             }
             Ok(added)
         })
@@ -286,11 +247,11 @@ impl DeadLetters for SqliteStore {
         .await
     }
 
-    async fn released_after(
+    async fn released(
         &self,
         consumer: &ConsumerName,
         partition: &PartitionId,
-        after: DeadLetterId,
+        after: Option<DeadLetterId>,
         limit: BatchLimit,
     ) -> Result<Vec<DeadLetter>> {
         let consumer = consumer.clone();
@@ -298,7 +259,12 @@ impl DeadLetters for SqliteStore {
         self.read_tx(move |tx| {
             let action = "read the dead letters that are ready to be sent";
             let most = to_i64(limit.records.max(1));
-            let values = (consumer.as_str(), partition.as_str(), most, to_i64(after.get()));
+            let values = (
+                consumer.as_str(),
+                partition.as_str(),
+                most,
+                to_i64(after.map_or(0, DeadLetterId::get)),
+            );
             select(tx, action, RELEASED, values, limit.bytes)
         })
         .await
@@ -309,32 +275,29 @@ impl DeadLetters for SqliteStore {
         lease: &HeldLease,
         consumer: &ConsumerName,
         ids: &[DeadLetterId],
+        counted_by: CountedBy,
     ) -> Result<()> {
-        self.remove_delivered(lease, consumer, ids, CountedBy::Removal).await
-    }
-
-    async fn resolve_uncounted(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        ids: &[DeadLetterId],
-    ) -> Result<u64> {
-        self.remove_delivered(lease, consumer, ids, CountedBy::Checkpoint).await?;
-        Ok(ids.len() as u64)
+        let is_counted = counted_by == CountedBy::Removal;
+        let consumer = consumer.clone();
+        let ids = ids.to_vec();
+        self.write_fenced(lease, move |tx, lease, now_ms| {
+            let consumer = consumer.as_str();
+            let partition = lease.partition().as_str();
+            let sql = "DELETE FROM main.postrider_dead_letter
+                WHERE number = ?1 AND consumer = ?2 AND partition = ?3";
+            let mut statement = prepare(tx, "remove the delivered dead letters", sql)?;
+            let mut published = 0;
+            for id in ids {
+                let gone = statement.execute((to_i64(id.get()), consumer, partition));
+                published += gone? as u64;
+            }
+            let published = if is_counted { published } else { 0 };
+            checkpoints::count(tx, consumer, partition, published, 0, now_ms)
+        })
+        .await
     }
 
     async fn refuse(
-        &self,
-        lease: &HeldLease,
-        id: DeadLetterId,
-        state: DeadLetterState,
-        reason: &str,
-        attempts: u32,
-    ) -> Result<()> {
-        self.refuse_with_log(lease, id, state, reason, attempts, &AttemptLog::default()).await
-    }
-
-    async fn refuse_with_log(
         &self,
         lease: &HeldLease,
         id: DeadLetterId,

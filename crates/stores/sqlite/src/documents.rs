@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use postrider_core::store::{Pager, check_version, format_etag, to_timestamp};
 use postrider_core::{
     Document, DocumentBatch, DocumentError, DocumentOperation, DocumentPage, DocumentRead,
-    DocumentStore, ETag, Error, OnDuplicate, PageRequest, Result, SavedDocument,
+    DocumentStore, ETag, Error, PageRequest, Result, SavedDocument,
 };
 use rusqlite::{Connection, Row, Transaction};
 
@@ -158,7 +158,7 @@ fn commit(
             return Err(DocumentError::Conflict { id: id.to_string() });
         }
     }
-    append_at(tx, &batch.events, OnDuplicate::Fail, now_ms)?;
+    append_at(tx, &batch.events, now_ms)?;
     Ok(saved)
 }
 

@@ -101,21 +101,6 @@ pub(crate) fn is_unseeded(error: &rusqlite::Error) -> bool {
     error.sqlite_error().is_some_and(|cause| cause.extended_code == ffi::SQLITE_CONSTRAINT_NOTNULL)
 }
 
-/// Turns an error of `sqlx` into an [`Error`] of the same kinds.
-#[cfg(feature = "sqlx")]
-pub(crate) fn convert_sqlx_error(action: &str, error: sqlx::Error) -> Error {
-    let code = error
-        .as_database_error()
-        .and_then(|cause| cause.code())
-        .and_then(|code| code.parse::<i32>().ok());
-    match code {
-        Some(code) => classify(action, code, &error.to_string()).with_source(error),
-        None => Error::transient(format!("{action}: the connection failed"))
-            .with_remedy("try again")
-            .with_source(error),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use postrider_core::ErrorKind;

@@ -115,7 +115,7 @@ impl FileWatch {
         let found = match Files::find(&self.path) {
             Ok(found) if !found.has_all_of(&open) => found,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Err(self.describe("was removed; restore it"));
+                return Err(self.describe("was removed").with_remedy("restore it"));
             }
             // Another error, such as a missing right on the folder, is no sign of a change.
             Ok(_) | Err(_) => {
@@ -124,16 +124,14 @@ impl FileWatch {
             }
         };
         if found.database == open.database {
-            return Err(self.describe(
-                "lost its -wal or -shm file while in use; back up the database file, restart all \
+            return Err(self.describe("lost its -wal or -shm file while in use").with_remedy(
+                "back up the database file, restart all \
                  programs that use it, and run PRAGMA integrity_check",
             ));
         }
         if found.has_log_of(&open) {
-            return Err(self.describe(
-                "was replaced, but the old -wal and -shm files are still there and would damage \
-                 it; remove these two files",
-            ));
+            return Err(self.describe("was replaced, but the old -wal and -shm files are still there and would damage \
+                 it").with_remedy("remove these two files"));
         }
         let since = match candidate {
             Some((file, since)) if file == found.database => since,
@@ -141,7 +139,7 @@ impl FileWatch {
         };
         state.candidate = Some((found.database, since));
         if since.elapsed() < SETTLE_FOR {
-            return Err(self.describe("was just replaced; try again"));
+            return Err(self.describe("was just replaced").with_remedy("try again"));
         }
         Ok(true)
     }
@@ -158,7 +156,7 @@ impl FileWatch {
                 };
                 Ok(())
             }
-            _ => Err(self.describe("was replaced again; try again")),
+            _ => Err(self.describe("was replaced again").with_remedy("try again")),
         }
     }
 

@@ -16,6 +16,7 @@ use postrider_adapter::{
 use postrider_core::{Error, Notice, PollInterval, Result, SchemaOnOpen};
 use postrider_settings::{Section, Settings};
 
+use crate::append::append_at;
 use crate::connections::{open_existing, run_blocking};
 use crate::member_query::query_members;
 use crate::script::{INBOX, format_script};
@@ -147,7 +148,7 @@ impl SourceAdapter for SqliteKind {
         Ok(Some(Arc::new(FileWorkFinder(read_config(section)?))))
     }
 
-    fn check_member_query(&self) -> Result<(), &'static str> {
+    fn check_member_query(&self) -> Result<()> {
         Ok(())
     }
 
@@ -172,7 +173,7 @@ impl SourceAdapter for SqliteKind {
                  each transaction that writes with BEGIN IMMEDIATE",
             )
         });
-        let advise = move |_| {
+        let advise = move |_, _| {
             let weaker = Vec::from_iter(note.clone());
             std::future::ready(Ok(Advice { weaker, ..Advice::default() }))
         };
@@ -206,9 +207,9 @@ impl SourceAdapter for SqliteKind {
     async fn open_writer(&self, section: &Section) -> Result<Writer> {
         let store = SqliteStore::open(read_config(section)?).await?;
         Ok(wrap_writer(store, |store, events, ending| async move {
-            let outbox = store.outbox();
+            let now_ms = store.inner.clock.wall_ms();
             let done = store.transaction(move |tx| {
-                outbox.append(tx, &events)?;
+                append_at(tx, &events, now_ms)?;
                 AbortReason::end(ending)
             });
             AbortReason::ignore_intended(done.await)

@@ -1,5 +1,4 @@
-//! Cancels events that wait for their `not_before` time, and moves those that are due into the
-//! outbox.
+//! Moves events whose `not_before` time has come into the outbox.
 //!
 //! Invariant: a move and a cancellation both delete the event's row under SQLite's only write lock,
 //! so only one of them finds the row.
@@ -25,26 +24,12 @@ const ACTION: &str = "move the events that are due";
 /// One move ends after this many bytes, because the application's writes wait for its lock.
 const MAX_MOVE_BYTES: usize = 4 * 1024 * 1024;
 
-/// Takes the write lock if it is not held.
-const CANCEL: &str = "DELETE FROM main.postrider_later WHERE id = ?1";
-
 /// Deletes and returns the earliest due event, under the write lock. The columns are the parameters
 /// 2 to 8 of [`APPEND`].
 const TAKE_NEXT: &str = "DELETE FROM main.postrider_later
     WHERE number = (SELECT number FROM main.postrider_later
         WHERE not_before_ms <= ?1 ORDER BY not_before_ms, number LIMIT 1)
     RETURNING id, key, topic, type, content_type, headers, payload";
-
-pub(crate) fn cancel(tx: &Connection, id: EventId) -> Result<bool> {
-    Ok(prepare(tx, "cancel the event", CANCEL)?.execute([id.as_uuid().as_bytes()])? > 0)
-}
-
-#[cfg(feature = "sqlx")]
-pub(crate) async fn cancel_sqlx(tx: &mut sqlx::SqliteConnection, id: EventId) -> Result<bool> {
-    let done = sqlx::query(CANCEL).bind(id.as_uuid().as_bytes().as_slice()).execute(tx).await;
-    let done = done.map_err(|error| crate::error::convert_sqlx_error("cancel the event", error))?;
-    Ok(done.rows_affected() > 0)
-}
 
 /// Returns the earliest `not_before` time of the waiting events.
 pub(crate) fn read_next_due_ms(tx: &Connection) -> Result<Option<i64>> {

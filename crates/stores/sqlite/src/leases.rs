@@ -145,6 +145,43 @@ impl SqliteStore {
         let now_ms = self.inner.clock.wall_ms();
         self.write_tx(move |tx| fence(tx, &lease).and_then(|()| work(tx, &lease, now_ms))).await
     }
+
+    async fn renew_leases(&self, leases: &[&HeldLease], ttl: Duration) -> Result<Vec<Renewal>> {
+        let leases: Vec<HeldLease> = leases.iter().map(|lease| copy(lease)).collect();
+        let clock = self.inner.clock.clone();
+        self.write_tx(move |tx| {
+            let time = clock.lease_time();
+            let expires_ms = time.now_ms.saturating_add(to_ms(ttl));
+            let sql = "UPDATE main.postrider_lease SET expires_ms = ?5, boot_id = ?6
+                WHERE group_name = ?1 AND partition = ?2 AND holder = ?3 AND epoch = ?4
+                    AND released = 0";
+            let mut statement = prepare(tx, "renew the lease", sql)?;
+            let renewed = leases.iter().map(|lease| {
+                let (group, partition, holder, epoch) = to_params(lease);
+                let values = (group, partition, holder, epoch, expires_ms, &*time.boot_id);
+                Ok(match statement.execute(values)? {
+                    0 => Renewal::Lost,
+                    _ => Renewal::Renewed,
+                })
+            });
+            let renewals: Vec<_> = renewed.collect::<Result<_>>()?;
+            if let Some((lease, _)) =
+                leases.iter().zip(&renewals).find(|(_, one)| **one == Renewal::Renewed)
+            {
+                let sql = "UPDATE main.postrider_relay SET expires_ms = ?3, ttl_ms = ?4
+                    WHERE group_name = ?1 AND relay = ?2";
+                let (group, _, holder, _) = to_params(lease);
+                prepare(tx, "renew the lease", sql)?.execute((
+                    group,
+                    holder,
+                    expires_ms,
+                    to_ms(ttl),
+                ))?;
+            }
+            Ok(renewals)
+        })
+        .await
+    }
 }
 
 #[async_trait]
@@ -221,50 +258,13 @@ impl Leases for SqliteStore {
             .await
     }
 
-    async fn renew(&self, leases: &[&HeldLease], ttl: Duration) -> Result<Vec<Renewal>> {
-        let leases: Vec<HeldLease> = leases.iter().map(|lease| copy(lease)).collect();
-        let clock = self.inner.clock.clone();
-        self.write_tx(move |tx| {
-            let time = clock.lease_time();
-            let expires_ms = time.now_ms.saturating_add(to_ms(ttl));
-            let sql = "UPDATE main.postrider_lease SET expires_ms = ?5, boot_id = ?6
-                WHERE group_name = ?1 AND partition = ?2 AND holder = ?3 AND epoch = ?4
-                    AND released = 0";
-            let mut statement = prepare(tx, "renew the lease", sql)?;
-            let renewed = leases.iter().map(|lease| {
-                let (group, partition, holder, epoch) = to_params(lease);
-                let values = (group, partition, holder, epoch, expires_ms, &*time.boot_id);
-                Ok(match statement.execute(values)? {
-                    0 => Renewal::Lost,
-                    _ => Renewal::Renewed,
-                })
-            });
-            let renewals: Vec<_> = renewed.collect::<Result<_>>()?;
-            if let Some((lease, _)) =
-                leases.iter().zip(&renewals).find(|(_, one)| **one == Renewal::Renewed)
-            {
-                let sql = "UPDATE main.postrider_relay SET expires_ms = ?3, ttl_ms = ?4
-                    WHERE group_name = ?1 AND relay = ?2";
-                let (group, _, holder, _) = to_params(lease);
-                prepare(tx, "renew the lease", sql)?.execute((
-                    group,
-                    holder,
-                    expires_ms,
-                    to_ms(ttl),
-                ))?;
-            }
-            Ok(renewals)
-        })
-        .await
-    }
-
     async fn heartbeat(
         &self,
         group: &GroupName,
         leases: &[&HeldLease],
         ttl: Duration,
     ) -> Result<Heartbeat> {
-        let renewals = self.renew(leases, ttl).await?;
+        let renewals = self.renew_leases(leases, ttl).await?;
         let group = group.clone();
         let clock = self.inner.clock.clone();
         let news = self.read_tx(move |tx| {

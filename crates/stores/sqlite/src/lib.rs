@@ -2,7 +2,7 @@
 //! processes of one machine may share.
 //!
 //! An application appends and receives with the `Outbox` and the `Inbox` of `postrider-app`. This
-//! crate is for embedding the relay, which needs rusqlite 0.32 to 0.39.
+//! crate is for embedding the relay, which needs rusqlite 0.32 to 0.44.
 //!
 //! Invariant: SQLite has one writer at a time, so the order of writing under its lock is the order
 //! of the feed; nothing is ordered by a clock.
@@ -11,7 +11,6 @@ mod append;
 mod checkpoints;
 mod clock;
 pub mod codes;
-mod compat;
 mod config;
 mod connections;
 mod dead_letters;
@@ -21,7 +20,6 @@ mod feed;
 mod file_watch;
 mod header_check;
 mod history;
-mod inbox;
 #[cfg(feature = "kind")]
 pub mod kind;
 mod later;
@@ -29,7 +27,6 @@ mod leases;
 #[cfg(feature = "kind")]
 mod member_query;
 mod migrate;
-mod outbox;
 mod partitions;
 mod platform;
 mod positions;
@@ -44,7 +41,6 @@ mod script;
 #[cfg(feature = "kind")]
 mod sleep;
 mod statements;
-mod transaction;
 mod wakeup;
 
 use std::pin::Pin;
@@ -54,19 +50,13 @@ use postrider_core::{Error, Result};
 use rusqlite::Transaction;
 
 pub use clock::ClockOffset;
-pub use compat::*;
 pub use config::{SqliteConfig, Synchronous};
 pub use error::sqlite_error;
-pub use inbox::SqliteInbox;
 pub use migrate::SCHEMA_VERSION;
-pub use outbox::Outbox;
 pub use postrider_core::SchemaOnOpen;
 pub use remove::removal_sql;
 pub use rusqlite;
 pub use script::schema_sql;
-#[cfg(feature = "sqlx")]
-pub use sqlx;
-pub use transaction::OutboxTransaction;
 
 use connections::Connections;
 use restore_watch::RestoreWatch;

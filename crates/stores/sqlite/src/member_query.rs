@@ -14,7 +14,6 @@ use crate::error::sqlite_error;
 
 /// The time limit of the query. Listing the largest allowed number of members takes far less.
 const TIME_LIMIT: Duration = Duration::from_secs(10);
-const REFUSED: &str = "run the query: SQLite refused it; write one SELECT that only reads";
 
 pub(crate) fn query_members(config: &SqliteConfig, sql: &str) -> Result<MemberRows> {
     let connection = connect_to_read(config)?;
@@ -33,9 +32,12 @@ pub(crate) fn query_members(config: &SqliteConfig, sql: &str) -> Result<MemberRo
 fn convert_error(cause: rusqlite::Error) -> Error {
     match cause.sqlite_error_code() {
         Some(ErrorCode::OperationInterrupted) => {
-            Error::transient(format!("run the query: it took over {TIME_LIMIT:?}; simplify it"))
+            Error::transient(format!("run the query: it took over {TIME_LIMIT:?}"))
+                .with_remedy("simplify it")
         }
-        None | Some(ErrorCode::Unknown) => Error::permanent(REFUSED).with_source(cause),
+        None | Some(ErrorCode::Unknown) => Error::permanent("run the query: SQLite refused it")
+            .with_remedy("write one SELECT that only reads")
+            .with_source(cause),
         Some(_) => sqlite_error("run the query", cause),
     }
 }
@@ -43,7 +45,8 @@ fn convert_error(cause: rusqlite::Error) -> Error {
 fn read_rows(connection: &Connection, sql: &str) -> Result<MemberRows> {
     let mut statement = connection.prepare(sql).map_err(convert_error)?;
     if !statement.readonly() {
-        return Err(Error::permanent(REFUSED));
+        return Err(Error::permanent("run the query: SQLite refused it")
+            .with_remedy("write one SELECT that only reads"));
     }
     let columns = statement.column_names().into_iter().map(str::to_owned).collect();
     let mut members = MemberRows::new(columns)?;

@@ -105,17 +105,22 @@ pub(crate) fn resolve(
     }
     if ulid > head.to_position().to_ulid()? {
         return Err(Error::permanent(format!(
-            "position {position} is beyond the head of the feed, {}; it comes from another \
-             database, or this database was restored to an earlier state. {IF_EMPTIED}",
+            "position {position} is beyond the head of the feed, {}",
             head.to_position()
+        ))
+        .with_remedy(format!(
+            "it comes from another database, or this database was restored to an earlier state. \
+             {IF_EMPTIED}"
         )));
     }
     let seq = to_i64(ulid.low());
     let named = RowPosition { at_ms: timestamp_to_ms(ulid.time()), seq };
     if ulid.middle() != 0 || !is_event_position(tx, named)? {
         return Err(Error::permanent(format!(
-            "position {position} does not match any event in this outbox; use a position that was \
-             read from this outbox, or a time. {IF_EMPTIED}"
+            "position {position} does not match any event in this outbox"
+        ))
+        .with_remedy(format!(
+            "use a position that was read from this outbox, or a time. {IF_EMPTIED}"
         )));
     }
     Ok(seq)
@@ -140,8 +145,8 @@ fn is_event_position(tx: &Connection, named: RowPosition) -> Result<bool> {
 /// Returns the error for a position or a time below the retention horizon. `what` names it.
 pub(crate) fn below_horizon_error(what: &str, horizon: RowPosition) -> Error {
     Error::permanent(format!(
-        "{what} is below the retention horizon {}: older events were deleted; start at the oldest \
-         event instead",
+        "{what} is below the retention horizon {}: older events were deleted",
         horizon.to_position()
     ))
+    .with_remedy("start at the oldest event instead")
 }

@@ -31,9 +31,8 @@ fn check_dependants(tx: &Transaction<'_>) -> Result<()> {
         if !is_ours(&name)
             && let Some(used) = words.find(|word| is_ours(word))
         {
-            return Err(Error::permanent(format!(
-                "{kind} {name:?} depends on {used}; drop or change that object first"
-            )));
+            return Err(Error::permanent(format!("{kind} {name:?} depends on {used}"))
+                .with_remedy("drop or change that object first"));
         }
     }
     Ok(())
@@ -45,15 +44,15 @@ fn check_unused(tx: &Transaction<'_>, now_ms: i64, boot_id: &str) -> Result<()> 
         WHERE expires_ms > ?1 AND boot_id = ?2 AND group_name NOT GLOB 'postrider/postings/*'";
     let relay = tx.query_row(sql, (now_ms, boot_id), |row| row.get::<_, String>(0)).optional();
     if let Some(relay) = relay.map_err(map_error(ACTION))? {
-        return Err(Error::permanent(format!("relays are running: {relay}; stop them first")));
+        return Err(
+            Error::permanent(format!("relays are running: {relay}")).with_remedy("stop them first")
+        );
     }
     for table in ["postrider_document", "postrider_inbox"] {
         let sql = format!("SELECT EXISTS (SELECT 1 FROM main.{table})");
         if tx.query_row(&sql, [], |row| row.get(0)).map_err(map_error(ACTION))? {
-            return Err(Error::permanent(format!(
-                "table {table} holds application data; save what you need, then run DELETE FROM \
-                 {table}"
-            )));
+            return Err(Error::permanent(format!("table {table} holds application data"))
+                .with_remedy(format!("save what you need, then run DELETE FROM {table}")));
         }
     }
     Ok(())
@@ -87,23 +86,20 @@ impl SqliteStore {
             if found > SCHEMA_VERSION {
                 return Err(Error::permanent(format!(
                     "Postrider's tables have version {found}, but this program can only remove \
-                     version {SCHEMA_VERSION}; install the newer program"
+                     version {SCHEMA_VERSION}"
                 ))
+                .with_remedy("install the newer program")
                 .with_code(codes::SOURCE_NEWER_SCHEMA));
             }
             check_unused(tx, time.now_ms, &time.boot_id)?;
             check_dependants(tx)?;
             if last_seq.is_some() && last_seq != Some(read_last_seq(tx)?) {
-                return Err(Error::permanent(
-                    "events were appended during the removal; stop the appends, and let a relay \
-                     deliver the new events",
-                ));
+                return Err(Error::permanent("events were appended during the removal")
+                    .with_remedy("stop the appends, and let a relay deliver the new events"));
             }
             if last_seq.is_some() && crate::later::read_next_due_ms(tx)?.is_some() {
-                return Err(Error::permanent(
-                    "events for later still wait in postrider_later; let a relay deliver them, or \
-                     cancel them",
-                ));
+                return Err(Error::permanent("events for later still wait in postrider_later")
+                    .with_remedy("let a relay deliver them, or cancel them"));
             }
             tx.execute_batch(&removal_sql()).map_err(map_error(ACTION))
         })

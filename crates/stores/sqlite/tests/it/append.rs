@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use postrider_core::OnDuplicate;
+use postrider_app::Outbox;
 use postrider_core::*;
-use postrider_store_sqlite::Outbox;
 use uuid::Uuid;
 
 use crate::support::*;
@@ -34,12 +33,16 @@ async fn an_id_is_appended_once_and_a_failed_append_leaves_nothing() {
     fixture.append(vec![known.clone()]).await;
     let mut connection = fixture.connect();
     let tx = connection.transaction().expect("begin");
-    let error =
-        Outbox::default().append(&tx, &[event("k", "before"), known.clone()]).expect_err("twice");
+    let error = Outbox::new()
+        .append_blocking(&tx, &[event("k", "before"), known.clone()])
+        .expect_err("twice");
     assert_eq!(error.kind(), ErrorKind::Permanent);
     assert!(error.to_string().contains(&id.to_string()), "{error}");
-    Outbox::default().append(&tx, &[event("k", "after")]).expect("the transaction goes on");
-    let ids = Outbox::default().append_with(&tx, &[known], OnDuplicate::Ignore).expect("ignored");
+    Outbox::new().append_blocking(&tx, &[event("k", "after")]).expect("the transaction goes on");
+    let ids = Outbox::new()
+        .on_duplicate(OnDuplicate::Ignore)
+        .append_blocking(&tx, &[known])
+        .expect("ignored");
     assert_eq!(ids, [id]);
     tx.commit().expect("commit");
     let texts: Vec<_> = fixture.drain().await.iter().map(|r| r.event.payload().clone()).collect();
@@ -54,15 +57,15 @@ async fn an_append_takes_the_write_lock_with_its_first_statement() {
     let mut one = fixture.connect();
     let mut two = fixture.connect();
     let slow = one.transaction().expect("begin");
-    Outbox::default().append(&slow, &[event("k", "1")]).expect("append");
+    Outbox::new().append_blocking(&slow, &[event("k", "1")]).expect("append");
     two.busy_timeout(Duration::ZERO).expect("set");
     let late = two.transaction().expect("begin");
-    let error = Outbox::default().append(&late, &[event("k", "2")]).expect_err("locked");
+    let error = Outbox::new().append_blocking(&late, &[event("k", "2")]).expect_err("locked");
     assert_eq!(error.kind(), ErrorKind::Transient);
     assert!(error.to_string().contains("locked by another connection"), "{error}");
     slow.commit().expect("commit");
-    Outbox::default()
-        .append(&late, &[event("k", "2")])
+    Outbox::new()
+        .append_blocking(&late, &[event("k", "2")])
         .expect("the lock is free, the snapshot is new");
     late.commit().expect("commit");
     let page = fixture.read_page(&p(0, 1), &Position::START).await;
@@ -79,7 +82,7 @@ async fn a_read_before_the_append_names_the_remedy() {
         tx.query_row("SELECT count(*) FROM postrider_outbox", [], |row| row.get(0)).expect("read");
     assert_eq!(count, 0);
     fixture.append(vec![event("k", "1")]).await;
-    let error = Outbox::default().append(&tx, &[event("k", "2")]).expect_err("stale");
+    let error = Outbox::new().append_blocking(&tx, &[event("k", "2")]).expect_err("stale");
     assert_eq!(error.kind(), ErrorKind::Transient);
     assert!(error.to_string().contains("with BEGIN IMMEDIATE"), "{error}");
 }
@@ -91,6 +94,6 @@ async fn an_append_after_the_end_of_its_transaction_is_refused() {
     let mut connection = fixture.connect();
     let tx = connection.transaction().expect("begin");
     tx.execute_batch("COMMIT").expect("ended behind its back");
-    let error = Outbox::default().append(&tx, &[event("k", "1")]).expect_err("no transaction");
+    let error = Outbox::new().append_blocking(&tx, &[event("k", "1")]).expect_err("no transaction");
     assert!(error.to_string().contains("outside a transaction"), "{error}");
 }

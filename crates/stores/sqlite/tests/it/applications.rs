@@ -80,7 +80,10 @@ async fn only_a_test_database_is_reset_and_its_consumers_miss_no_later_event() {
     }
     assert_eq!(list_appended(&connection), "");
     fixture.append(vec![event("a", "2")]).await;
-    assert_eq!(fixture.store.renew(&[&lease], TTL).await.unwrap(), [Renewal::Lost]);
+    assert_eq!(
+        fixture.store.heartbeat(lease.group(), &[&lease], TTL).await.unwrap().renewals,
+        [Renewal::Lost]
+    );
     let checkpoint = fixture.store.checkpoint(&sink, &only).await.unwrap().unwrap();
     assert_eq!(payloads(&fixture.read_page(&only, &checkpoint.position).await), ["2"]);
 }

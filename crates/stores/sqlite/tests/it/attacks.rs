@@ -2,8 +2,9 @@
 //!
 //! Invariant: a committed event is in the main database, and no row is read whole unless it fits.
 
+use postrider_app::Outbox;
 use postrider_core::*;
-use postrider_store_sqlite::{Outbox, sqlite_error};
+use postrider_store_sqlite::sqlite_error;
 
 use crate::support::*;
 
@@ -24,7 +25,7 @@ async fn temporary_tables_shadow_none_of_ours() {
     let handle = fixture.store.transaction(move |tx| {
         tx.execute("INSERT INTO main.postrider_append (key, topic, type) VALUES (1, 2, 3)", [])
             .map_err(|error| sqlite_error("append by SQL", error))?;
-        Outbox::default().first_time(tx, &consumer("c"), ids[0])
+        Outbox::new().first_time_blocking(tx, "c", ids[0])
     });
     assert!(handle.await.expect("noted"));
     fixture.acquire_lease(&p(0, 1), "relay").await;
@@ -41,8 +42,9 @@ async fn an_attached_database_takes_no_event() {
     let mut connection = rusqlite::Connection::open_in_memory().expect("open");
     connection.execute("ATTACH ?1 AS other", [other.path().to_str()]).expect("attached");
     let tx = connection.transaction().expect("begun");
-    let error = Outbox::default().append(&tx, &[event("a", "1")]).expect_err("main has no outbox");
-    assert!(error.chain().contains("postrider init"), "{error}");
+    let error =
+        Outbox::new().append_blocking(&tx, &[event("a", "1")]).expect_err("main has no outbox");
+    assert!(error.chain().contains("apply Postrider's migration"), "{error}");
 }
 
 #[test]

@@ -9,8 +9,8 @@ use rusqlite::Connection;
 
 use crate::support::Fixture;
 
-/// The releases with the schema versions 2, 3, 4 and 5.
-const RELEASES: [&str; 4] = ["e951e3c", "1516d68", "b25f9ff", "4f29d04"];
+/// The commit of each release.
+const RELEASES: [&str; 6] = ["e951e3c", "1516d68", "b25f9ff", "4f29d04", "7d17aac", "bf56379"];
 
 /// Lists the definitions and the recorded versions. It also lists the order in which the triggers
 /// were created, because that decides which of two errors a caller gets.

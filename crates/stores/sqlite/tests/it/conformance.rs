@@ -3,19 +3,18 @@
 //! The application's transaction lives on a thread with a connection of its own, because
 //! `rusqlite`'s borrows its connection: each step is sent there and answered.
 
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use postrider_app::{Inbox, Outbox};
 use postrider_conformance::store::inbox::{Delivery, HandlerError};
 use postrider_conformance::store::{
     PositionTime, PruneUnit, StoreFeatures, StoreHarness, Support, WriterConcurrency,
 };
-use postrider_core::{
-    ConsumerName, EventId, Handled, InboxOptions, NewEvent, OnDuplicate, Result, Timestamp,
-};
-use postrider_store_sqlite::{SqliteInbox, SqliteStore, sqlite_error};
+use postrider_core::{EventId, Handled, NewEvent, OnDuplicate, Received, Result};
+use postrider_store_sqlite::{SqliteStore, sqlite_error};
 use rusqlite::{OptionalExtension, Transaction, TransactionBehavior};
 
 use crate::support::Fixture;
@@ -72,8 +71,6 @@ impl Drop for OpenTransaction {
 impl StoreHarness for SqliteHarness {
     type Store = SqliteStore;
     type Transaction = OpenTransaction;
-    const REQUIRES_OPTIONAL: bool = true;
-    const MOVES_CHECKPOINTS_TOGETHER: bool = true;
 
     async fn fresh(partitions: u32) -> Self {
         let fixture = Fixture::new(partitions).await;
@@ -121,9 +118,8 @@ impl StoreHarness for SqliteHarness {
         open: &mut OpenTransaction,
         events: &[NewEvent],
     ) -> Result<Vec<EventId>> {
-        let store = self.0.store.clone();
         let events = events.to_vec();
-        open.run(move |tx| store.outbox().append(tx, &events))
+        open.run(move |tx| Outbox::new().append_blocking(tx, &events))
     }
 
     async fn append_ignoring_repeats(
@@ -131,38 +127,37 @@ impl StoreHarness for SqliteHarness {
         open: &mut OpenTransaction,
         events: &[NewEvent],
     ) -> Result<Vec<EventId>> {
-        let store = self.0.store.clone();
         let events = events.to_vec();
-        open.run(move |tx| store.outbox().append_with(tx, &events, OnDuplicate::Ignore))
+        open.run(move |tx| {
+            Outbox::new().on_duplicate(OnDuplicate::Ignore).append_blocking(tx, &events)
+        })
     }
 
     async fn cancel(&self, open: &mut OpenTransaction, id: EventId) -> Result<bool> {
-        let outbox = self.0.store.outbox();
-        open.run(move |tx| outbox.cancel(tx, id))
+        open.run(move |tx| Outbox::new().cancel_blocking(tx, id))
     }
 
     async fn handle_delivery(&self, delivery: Delivery) -> Result<Handled<u64>, HandlerError> {
-        let inbox = SqliteInbox::new(self.0.store.clone(), InboxOptions::default())?;
-        let outbox = self.0.store.outbox();
-        let handled = inbox.handle(&delivery.consumer, delivery.id, move |tx| {
-            outbox.append(tx, &[delivery.effect])?;
-            delivery.outcome
+        let Delivery { consumer, id, effect, outcome, .. } = delivery;
+        let inbox = Inbox::new(Mutex::new(self.0.connect()), consumer.as_str());
+        let handling = tokio::task::spawn_blocking(move || {
+            let handled = inbox.handle_once_blocking(&Received::new(id), |tx, _| {
+                Outbox::new().append_blocking(tx, std::slice::from_ref(&effect))?;
+                outcome.as_ref().map(drop).map_err(|error| HandlerError::from(error.to_string()))
+            });
+            match handled {
+                Ok(true) => outcome.map(Handled::Now),
+                Ok(false) => Ok(Handled::Before),
+                Err(error) => outcome.and(Err(error.into())),
+            }
         });
-        handled.await
+        handling.await?
     }
 
     async fn note_delivery(&self, open: &mut OpenTransaction, delivery: Delivery) -> Result<bool> {
-        let outbox = self.0.store.outbox();
-        open.run(move |tx| outbox.first_time(tx, &delivery.consumer, delivery.id))
-    }
-
-    async fn prune_inbox(
-        &self,
-        options: InboxOptions,
-        consumer: &ConsumerName,
-        oldest: Option<Timestamp>,
-    ) -> Result<u64> {
-        SqliteInbox::new(self.0.store.clone(), options)?.prune(consumer, oldest, 10).await
+        open.run(move |tx| {
+            Outbox::new().first_time_blocking(tx, delivery.consumer.as_str(), delivery.id)
+        })
     }
 
     async fn write_row(&self, open: &mut OpenTransaction, id: &str, value: &str) {
@@ -185,7 +180,8 @@ impl StoreHarness for SqliteHarness {
     }
 
     async fn advance_time(&self, duration: Duration) {
-        self.0.clock.advance(duration);
+        // An application's events get their times from SQLite, whose clock cannot be moved.
+        tokio::time::sleep(duration).await;
     }
 
     async fn raise_partitions(&self, count: u32) -> Result<()> {
@@ -198,5 +194,8 @@ async fn a_heartbeat_brings_the_news() {
     postrider_conformance::store::check_news::<SqliteHarness>().await;
 }
 
-postrider_conformance::store_suite!(SqliteHarness);
+postrider_conformance::store_suite!(
+    SqliteHarness,
+    an_id_outlives_every_redelivery = "postrider-app forgets ids by their age alone"
+);
 postrider_conformance::source_suite!(postrider_conformance::source::FeedHarness<SqliteHarness>);

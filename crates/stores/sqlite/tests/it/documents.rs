@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use postrider_app::Outbox;
 use postrider_core::*;
 
 use crate::support::*;
@@ -106,7 +107,7 @@ async fn a_cancelled_write_leaves_no_transaction_open() {
     let write = store.transaction(move |tx| {
         begun.send(()).expect("the test waits");
         held.recv().expect("the test lets go");
-        postrider_store_sqlite::Outbox::default().append(tx, &[event("k", "1")])
+        Outbox::new().append_blocking(tx, &[event("k", "1")])
     });
     tokio::select! {
         biased;

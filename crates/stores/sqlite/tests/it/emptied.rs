@@ -62,7 +62,10 @@ async fn new_events_of_an_emptied_outbox_are_kept_until_init_resets_the_position
     fixture.connect().execute("DELETE FROM postrider_outbox", []).unwrap();
     tokio::time::sleep(Duration::from_millis(5)).await;
     fixture.append(["4", "5", "6", "7"].map(|text| event("a", text)).into()).await;
-    assert_eq!(store.renew(&[&lease], TTL).await.unwrap(), [Renewal::Lost]);
+    assert_eq!(
+        store.heartbeat(lease.group(), &[&lease], TTL).await.unwrap().renewals,
+        [Renewal::Lost]
+    );
     let lease = fixture.acquire_lease(&only, "relay").await;
     assert_eq!(store.prune(None, &policy).await.unwrap().events, 0);
     assert_eq!(store.progress().await.unwrap()[0].pending, 4);
@@ -72,7 +75,10 @@ async fn new_events_of_an_emptied_outbox_are_kept_until_init_resets_the_position
     }
 
     SqliteStore::open(SqliteConfig::new(fixture.path())).await.unwrap();
-    assert_eq!(store.renew(&[&lease], TTL).await.unwrap(), [Renewal::Lost]);
+    assert_eq!(
+        store.heartbeat(lease.group(), &[&lease], TTL).await.unwrap().renewals,
+        [Renewal::Lost]
+    );
     let checkpoint = store.checkpoint(&sink, &only).await.unwrap().unwrap();
     let page = fixture.read_page(&only, &checkpoint.position).await;
     assert_eq!(payloads(&page), ["4", "5", "6", "7"]);
@@ -84,5 +90,8 @@ async fn a_change_of_the_applications_schema_costs_no_lease() {
     fixture.append(vec![event("a", "1")]).await;
     let lease = fixture.acquire_lease(&p(0, 1), "relay").await;
     fixture.connect().execute_batch("CREATE TABLE orders (id); VACUUM").unwrap();
-    assert_eq!(fixture.store.renew(&[&lease], TTL).await.unwrap(), [Renewal::Renewed]);
+    assert_eq!(
+        fixture.store.heartbeat(lease.group(), &[&lease], TTL).await.unwrap().renewals,
+        [Renewal::Renewed]
+    );
 }

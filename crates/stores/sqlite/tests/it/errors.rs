@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use postrider_core::*;
-use postrider_store_sqlite::{
-    Outbox, SchemaOnOpen, SqliteConfig, SqliteStore, schema_sql, sqlite_error,
-};
+use postrider_store_sqlite::{SchemaOnOpen, SqliteConfig, SqliteStore, schema_sql, sqlite_error};
 
 use crate::support::*;
 
@@ -53,7 +51,7 @@ async fn a_read_only_file_can_be_read_and_not_written() {
         let store = store.expect("reading is possible");
         let page = Feed::read(&store, &p(0, 1), &Position::START, LIMIT).await.expect("read");
         assert_eq!(payloads(&page), ["1"]);
-        let error = store.transaction(|tx| Outbox::default().append(tx, &[event("k", "2")])).await;
+        let error = save(&store, vec![event("k", "2")]).await;
         let error = error.expect_err("writing is not");
         assert_eq!(error.kind(), ErrorKind::Permanent, "{parameters}");
         assert!(error.to_string().contains("read-only"), "{error}");
@@ -75,17 +73,11 @@ async fn a_held_lock_is_transient_and_names_the_remedy() {
     let mut holder = fixture.connect();
     let held = holder.transaction_with_behavior(rusqlite::TransactionBehavior::Immediate);
     let held = held.expect("begin");
-    let error = store
-        .transaction(|tx| Outbox::default().append(tx, &[event("k", "1")]))
-        .await
-        .expect_err("locked");
+    let error = save(&store, vec![event("k", "1")]).await.expect_err("locked");
     assert_eq!(error.kind(), ErrorKind::Transient);
     assert!(error.to_string().contains("busy_timeout"), "{error}");
     held.rollback().expect("rollback");
-    store
-        .transaction(|tx| Outbox::default().append(tx, &[event("k", "1")]))
-        .await
-        .expect("the lock is free");
+    save(&store, vec![event("k", "1")]).await.expect("the lock is free");
 }
 
 /// A full disk saves nothing of the transaction, and all works again once there is room.
@@ -95,18 +87,11 @@ async fn a_full_disk_is_transient_and_saves_nothing() {
     let full = SqliteConfig::new(fixture.path()).max_file_size(300 * 1024);
     let store = SqliteStore::open(full).await.expect("open");
     let big: Vec<NewEvent> = (0..2).map(|_| event("k", &"x".repeat(200_000))).collect();
-    store
-        .transaction(|tx| Outbox::default().append(tx, &[event("k", "before")]))
-        .await
-        .expect("there is room");
-    let error =
-        store.transaction(move |tx| Outbox::default().append(tx, &big)).await.expect_err("full");
+    save(&store, vec![event("k", "before")]).await.expect("there is room");
+    let error = save(&store, big).await.expect_err("full");
     assert_eq!(error.kind(), ErrorKind::Transient);
     assert!(error.to_string().contains("full"), "{error}");
-    store
-        .transaction(|tx| Outbox::default().append(tx, &[event("k", "after")]))
-        .await
-        .expect("room for this");
+    save(&store, vec![event("k", "after")]).await.expect("room for this");
     let page = fixture.read_page(&p(0, 1), &Position::START).await;
     assert_eq!(payloads(&page), ["before", "after"]);
 }
@@ -139,9 +124,9 @@ async fn missing_tables_are_reported_with_the_remedy() {
     let error = expect_refusal(options).await;
     assert_eq!(error.kind(), ErrorKind::Permanent);
     assert!(error.to_string().contains("postrider init"), "{error}");
-    let mut connection = rusqlite::Connection::open(&path).expect("open");
-    let tx = connection.transaction().expect("begin");
-    let error = Outbox::default().append(&tx, &[event("k", "1")]).expect_err("no tables");
+    let fixture = Fixture::new(1).await;
+    fixture.connect().execute_batch("DROP TABLE postrider_outbox").expect("dropped");
+    let error = save(&fixture.store, vec![event("k", "1")]).await.expect_err("no table");
     assert_eq!(error.kind(), ErrorKind::Permanent);
     assert!(error.to_string().contains("postrider init"), "{error}");
 }

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use postrider_app::Outbox;
 use postrider_core::ulid::Ulid;
 use postrider_core::*;
-use postrider_store_sqlite::Outbox;
 
 use crate::support::*;
 
@@ -25,8 +25,8 @@ async fn nothing_is_skipped_while_many_write_and_read() {
                 for number in 0..50 {
                     let tx = connection.transaction().expect("begin");
                     let key = format!("{writer}-{}", number % 5);
-                    Outbox::default()
-                        .append(&tx, &[event(&key, &number.to_string())])
+                    Outbox::new()
+                        .append_blocking(&tx, &[event(&key, &number.to_string())])
                         .expect("append");
                     if number % 7 == 0 { tx.rollback() } else { tx.commit() }.expect("end");
                 }
@@ -66,7 +66,7 @@ async fn an_open_writer_stops_no_reader() {
     fixture.append(vec![event("k", "1")]).await;
     let mut connection = fixture.connect();
     let idle = connection.transaction().expect("begin");
-    Outbox::default().append(&idle, &[event("k", "unseen")]).expect("append");
+    Outbox::new().append_blocking(&idle, &[event("k", "unseen")]).expect("append");
     let page = fixture.read_page(&p(0, 1), &Position::START).await;
     assert_eq!(payloads(&page), ["1"]);
     drop(idle);
@@ -149,9 +149,7 @@ async fn a_time_finds_the_first_event_at_or_after_it() {
     let store = fixture.store.clone();
     let clock = fixture.clock.clone();
     for number in 0..40 {
-        let store_of = store.clone();
-        let new = event("k", &number.to_string());
-        store.transaction(move |tx| store_of.outbox().append(tx, &[new])).await.expect("append");
+        save(&store, vec![event("k", &number.to_string())]).await.expect("append");
         clock.advance(Duration::from_millis(if number % 3 == 0 { 0 } else { 50 }));
     }
     let records = fixture.drain().await;
@@ -178,12 +176,7 @@ async fn a_clock_set_back_never_reorders() {
     let fixture = Fixture::new(1).await;
     for step in [0, -3_600_000, 1_000, 7_200_000, -1] {
         fixture.clock.move_wall_clock(step);
-        let store = fixture.store.clone();
-        fixture
-            .store
-            .transaction(move |tx| store.outbox().append(tx, &[event("k", &step.to_string())]))
-            .await
-            .expect("append");
+        save(&fixture.store, vec![event("k", &step.to_string())]).await.expect("append");
     }
     let records = fixture.drain().await;
     assert_eq!(records.len(), 5);
@@ -284,6 +277,7 @@ async fn an_unreadable_row_is_reported_and_the_feed_goes_on() {
             state: DeadLetterState::Parked,
             reason: "unreadable".into(),
             attempts: 0,
+            log: AttemptLog::default(),
         })
         .collect();
     let me = consumer("sink");

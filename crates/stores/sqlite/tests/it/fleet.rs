@@ -7,8 +7,8 @@ use postrider_adapter::{FoundWork, SourceAdapter};
 use postrider_conformance::samples::{fresh_id, later_event};
 use postrider_core::DeadLetterState::{Parked, Waiting};
 use postrider_core::{
-    Checkpoints, DeadLetterFilter, DeadLetters, ErrorKind, Feed, NewDeadLetter, Position, Tally,
-    Timestamp,
+    AttemptLog, Checkpoints, DeadLetterFilter, DeadLetters, ErrorKind, Feed, NewDeadLetter,
+    Position, Tally, Timestamp,
 };
 use postrider_settings::{Lookup, Place, Reader, Section, Settings};
 use postrider_store_sqlite::SqliteConfig;
@@ -43,7 +43,13 @@ async fn new_sinks_events_released_letters_and_raised_partitions_are_work() {
 
     let entries = fixture.read_page(&p(0, 1), &Position::START).await.entries;
     for (entry, state) in entries.into_iter().zip([Parked, Waiting]) {
-        let letter = NewDeadLetter { entry, state, reason: String::new(), attempts: 1 };
+        let letter = NewDeadLetter {
+            entry,
+            state,
+            reason: String::new(),
+            attempts: 1,
+            log: AttemptLog::default(),
+        };
         fixture.store.park(&lease, &consumer("sink"), &[letter]).await.unwrap();
     }
     let found = find().await;

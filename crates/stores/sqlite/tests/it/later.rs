@@ -3,10 +3,8 @@
 use std::time::Duration;
 
 use postrider_core::*;
-use postrider_store_sqlite::Outbox;
-use rusqlite::Connection;
 
-use crate::support::{Fixture, builder, event, p};
+use crate::support::{Fixture, builder, p};
 
 const APPEND_AT: &str =
     "INSERT INTO postrider_append_at (not_before, key, topic, type) VALUES (?, 'a', 't', 'T')";
@@ -80,16 +78,6 @@ async fn the_released_view_treats_a_waiting_id_as_any_duplicate() {
     fixture.store.move_due(10).await.unwrap();
     let records = fixture.drain().await;
     assert_eq!(records.iter().map(|one| one.event.key().as_str()).collect::<Vec<_>>(), ["c", "a"]);
-}
-
-#[test]
-fn older_tables_take_ordinary_events_and_refuse_a_time() {
-    let mut connection = Connection::open_in_memory().unwrap();
-    connection.execute_batch(&postrider_servers::dumps::read("e951e3c", "sqlite.dump")).unwrap();
-    let tx = connection.transaction().unwrap();
-    Outbox::default().append(&tx, &[event("a", "1")]).unwrap();
-    let refusal = Outbox::default().append(&tx, &[due_event()]).unwrap_err();
-    assert_eq!(refusal.code_id(), Some("source.schema"));
 }
 
 #[tokio::test]

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use postrider_app::Outbox;
 use postrider_core::*;
-use postrider_store_sqlite::{Outbox, SqliteConfig, SqliteStore};
+use postrider_store_sqlite::{SqliteConfig, SqliteStore};
 
 use crate::support::*;
 
@@ -13,14 +14,14 @@ async fn a_slow_writer_and_one_behind_it_both_arrive() {
     let fixture = Fixture::new(1).await;
     let mut slow = fixture.connect();
     let tx = slow.transaction().expect("begin");
-    Outbox::default().append(&tx, &[event("k", "slow")]).expect("append");
+    Outbox::new().append_blocking(&tx, &[event("k", "slow")]).expect("append");
     let mut fast = fixture.connect();
     let (started, wait) = std::sync::mpsc::channel();
     let behind = std::thread::spawn(move || {
         let tx = fast.transaction().expect("begin");
         started.send(()).expect("the test waits");
-        Outbox::default()
-            .append(&tx, &[event("k", "fast")])
+        Outbox::new()
+            .append_blocking(&tx, &[event("k", "fast")])
             .expect("append, once the lock is free");
         tx.commit().expect("commit");
     });
@@ -48,7 +49,7 @@ async fn the_table_stays_bounded_under_load() {
             let tx = connection.transaction().expect("begin");
             let events: Vec<_> =
                 (0..20).map(|i| event("k", &(round * 20 + i).to_string())).collect();
-            Outbox::default().append(&tx, &events).expect("append");
+            Outbox::new().append_blocking(&tx, &events).expect("append");
             tx.commit().expect("commit");
         }
     });
@@ -61,7 +62,7 @@ async fn the_table_stays_bounded_under_load() {
         let texts = payloads(&page);
         numbers.extend(texts.iter().map(|text| text.parse::<u32>().expect("number")));
         after = page.position;
-        let tally = Tally { published: texts.len() as u64, parked: 0 };
+        let tally = Tally { published: texts.len() as u64, parked: 0, filtered: 0 };
         store.advance(&lease, &me, &after, tally).await.expect("advance");
         let (one, two) =
             tokio::join!(store.prune(Some(&lease), &policy), store.prune(None, &policy));
@@ -127,12 +128,12 @@ async fn two_appends_in_one_transaction_keep_their_order() {
     let fixture = Fixture::new(1).await;
     let mut connection = fixture.connect();
     let tx = connection.transaction().expect("begin");
-    Outbox::default().append(&tx, &[event("k", "undone")]).expect("append");
+    Outbox::new().append_blocking(&tx, &[event("k", "undone")]).expect("append");
     drop(tx);
     let tx = connection.transaction().expect("begin");
-    Outbox::default().append(&tx, &[event("k", "1"), event("k", "2")]).expect("append");
-    Outbox::default()
-        .append(&tx, &[event("k", "2"), event("k", "3")])
+    Outbox::new().append_blocking(&tx, &[event("k", "1"), event("k", "2")]).expect("append");
+    Outbox::new()
+        .append_blocking(&tx, &[event("k", "2"), event("k", "3")])
         .expect("two identical events are two");
     tx.commit().expect("commit");
     let page = fixture.read_page(&p(0, 1), &Position::START).await;

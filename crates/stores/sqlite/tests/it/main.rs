@@ -21,5 +21,3 @@ mod relay;
 mod replaced;
 mod support;
 mod wakeup;
-#[cfg(feature = "sqlx")]
-mod with_sqlx;

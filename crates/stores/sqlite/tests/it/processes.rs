@@ -2,11 +2,11 @@
 //!
 //! The children are this test binary itself, started with a variable that tells what to do.
 
-use postrider_store_sqlite::Outbox;
-
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
+
+use postrider_app::Outbox;
 
 use crate::support::*;
 
@@ -23,8 +23,8 @@ fn child_that_appends_until_it_is_killed() {
     for number in 0u32.. {
         let tx = connection.transaction().expect("begin");
         let own = format!("{writer}-{}", number % 3);
-        Outbox::default()
-            .append(&tx, &[event(&own, &number.to_string()), event(&own, "twin")])
+        Outbox::new()
+            .append_blocking(&tx, &[event(&own, &number.to_string()), event(&own, "twin")])
             .expect("append");
         tx.commit().expect("commit");
         println!("committed {number}");

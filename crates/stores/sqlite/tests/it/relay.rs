@@ -2,19 +2,26 @@
 
 use std::time::Duration;
 
+use postrider_core::store::CountedBy;
 use postrider_core::*;
 use postrider_store_sqlite::{SqliteConfig, SqliteStore};
 
 use crate::support::*;
 
-const NOTHING: Tally = Tally { published: 0, parked: 0 };
+const NOTHING: Tally = Tally { published: 0, parked: 0, filtered: 0 };
 
 fn published(count: u64) -> Tally {
-    Tally { published: count, parked: 0 }
+    Tally { published: count, parked: 0, filtered: 0 }
 }
 
 fn letter(entry: &Entry, state: DeadLetterState) -> NewDeadLetter {
-    NewDeadLetter { entry: entry.clone(), state, reason: "refused".into(), attempts: 3 }
+    NewDeadLetter {
+        entry: entry.clone(),
+        state,
+        reason: "refused".into(),
+        attempts: 3,
+        log: AttemptLog::default(),
+    }
 }
 
 fn all() -> DeadLetterFilter {
@@ -43,8 +50,8 @@ async fn every_write_under_a_lost_lease_is_fenced() {
     let fenced = [
         store.advance(&old, &me, &page.position, published(2)).await.map(drop),
         store.park(&old, &me, &[letter(&page.entries[1], DeadLetterState::Parked)]).await.map(drop),
-        store.resolve(&old, &me, &[id]).await,
-        store.refuse(&old, id, DeadLetterState::Parked, "again", 1).await,
+        store.resolve(&old, &me, &[id], CountedBy::Removal).await,
+        store.refuse(&old, id, DeadLetterState::Parked, "again", 1, &AttemptLog::default()).await,
         store.finish(&old, &me, &[]).await,
         store.prune(Some(&old), &policy).await.map(drop),
     ];
@@ -54,7 +61,7 @@ async fn every_write_under_a_lost_lease_is_fenced() {
     let after = format!("{:?}", (store.progress().await, store.list(&all(), None, 9).await));
     assert_eq!(before, after, "nothing was written");
     assert_eq!(
-        store.renew(&[&old, &new], TTL).await.expect("renew"),
+        store.heartbeat(old.group(), &[&old, &new], TTL).await.expect("renew").renewals,
         [Renewal::Lost, Renewal::Renewed]
     );
     store.release(&old).await.expect("releasing a lost lease does nothing");
@@ -157,7 +164,7 @@ async fn nothing_is_lost_from_the_sums() {
         0,
         "a repetition adds none"
     );
-    let tally = Tally { published: 1, parked: 5 };
+    let tally = Tally { published: 1, parked: 5, filtered: 0 };
     store.advance(&lease, &me, page.entries[6].position(), tally).await.expect("advance");
     assert_eq!(sums().await, [2, 5, 0, 3]);
     let kept = store.list(&all(), None, 10).await.expect("list");
@@ -169,10 +176,10 @@ async fn nothing_is_lost_from_the_sums() {
     assert_eq!(sums().await, [2, 3, 2, 3]);
     assert_eq!(store.requeue(&some(ids(2..3))).await.expect("requeue"), 1);
     assert_eq!(sums().await, [2, 3, 2, 3]);
-    let gone = store.released(&me, &part, LIMIT).await.expect("released");
+    let gone = store.released(&me, &part, None, LIMIT).await.expect("released");
     assert_eq!(gone.iter().map(|letter| letter.id).collect::<Vec<_>>(), ids(2..3));
-    store.resolve(&lease, &me, &ids(2..3)).await.expect("resolve");
-    store.resolve(&lease, &me, &ids(2..3)).await.expect("again counts none");
+    store.resolve(&lease, &me, &ids(2..3), CountedBy::Removal).await.expect("resolve");
+    store.resolve(&lease, &me, &ids(2..3), CountedBy::Removal).await.expect("again counts none");
     assert_eq!(sums().await, [3, 2, 2, 3]);
     assert_eq!(store.skip(&all()).await.expect("skip"), 2);
     assert_eq!(sums().await, [3, 2, 2, 3]);
@@ -216,14 +223,17 @@ async fn released_letters_keep_their_keys_order() {
     let ids: Vec<_> =
         store.list(&all(), None, 9).await.expect("list").iter().map(|l| l.id).collect();
     let released = || async {
-        let letters = store.released(&me, &part, LIMIT).await.expect("released");
+        let letters = store.released(&me, &part, None, LIMIT).await.expect("released");
         letters.iter().map(|letter| letter.id).collect::<Vec<_>>()
     };
     assert_eq!(released().await, [ids[1]]);
     let first = DeadLetterFilter { ids: vec![ids[0]], ..all() };
     assert_eq!(store.requeue(&first).await.expect("requeue"), 1);
     assert_eq!(released().await, [ids[0], ids[1], ids[2], ids[4]]);
-    store.refuse(&lease, ids[0], DeadLetterState::Parked, "still", 2).await.expect("refuse");
+    store
+        .refuse(&lease, ids[0], DeadLetterState::Parked, "still", 2, &AttemptLog::default())
+        .await
+        .expect("refuse");
     let again = store.at(&me, &part, page.entries[0].position()).await.expect("at");
     let again = again.expect("it is there");
     assert_eq!((again.attempts, again.reason.as_str()), (5, "still"));
@@ -272,9 +282,7 @@ async fn nothing_unsent_is_pruned_however_old() {
     while store.prune(None, &policy).await.expect("prune").more {}
     let left = fixture.read_page(&part, &Position::START).await;
     assert_eq!(left.entries, page.entries[9..], "the newest seeds the next");
-    let store_of = store.clone();
-    let next = event("k", "next");
-    store.transaction(move |tx| store_of.outbox().append(tx, &[next])).await.expect("append");
+    fixture.append(vec![event("k", "next")]).await;
     assert_eq!(payloads(&fixture.read_page(&part, &page.position).await), ["next"]);
 }
 

@@ -6,9 +6,10 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use postrider_app::Outbox;
 use postrider_core::*;
 use postrider_servers::wait::Wait;
-use postrider_store_sqlite::{Outbox, SqliteConfig, SqliteStore};
+use postrider_store_sqlite::{SqliteConfig, SqliteStore};
 
 use crate::support::{Fixture, LIMIT, TTL, consumer, event, p, payloads};
 
@@ -54,11 +55,14 @@ async fn a_replaced_file_is_continued_without_the_former_leases() {
     remove_logs(&fixture);
     let application = SqliteStore::open(SqliteConfig::new(fixture.path())).await.unwrap();
     let events = vec![event("a", "4")];
-    application.transaction(move |tx| Outbox::default().append(tx, &events)).await.unwrap();
+    application.transaction(move |tx| Outbox::new().append_blocking(tx, &events)).await.unwrap();
     read_until(&fixture, "1,4").await;
 
     let store = &fixture.store;
-    assert_eq!(store.renew(&[&lease], TTL).await.unwrap(), [Renewal::Lost]);
+    assert_eq!(
+        store.heartbeat(lease.group(), &[&lease], TTL).await.unwrap().renewals,
+        [Renewal::Lost]
+    );
     let moved = store.advance(&lease, &consumer("sink"), &former, Tally::default()).await;
     assert_eq!(moved.unwrap_err().kind(), ErrorKind::Fenced);
     let read = Feed::read(store, &only, &former, LIMIT).await;

@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use postrider_app::Outbox;
 use postrider_core::*;
-use postrider_store_sqlite::{ClockOffset, Outbox, SqliteConfig, SqliteStore};
+use postrider_store_sqlite::{ClockOffset, SqliteConfig, SqliteStore};
 use tempfile::TempDir;
 
 pub(crate) struct Fixture {
@@ -40,7 +41,7 @@ impl Fixture {
 
     pub(crate) async fn append(&self, events: Vec<NewEvent>) -> Vec<EventId> {
         self.store
-            .transaction(move |tx| Outbox::default().append(tx, &events))
+            .transaction(move |tx| Outbox::new().append_blocking(tx, &events))
             .await
             .expect("append")
     }
@@ -71,6 +72,16 @@ impl Fixture {
             }
         }
         found
+    }
+}
+
+/// Appends through the store itself, so that the events get their times from its clock.
+pub(crate) async fn save(store: &SqliteStore, events: Vec<NewEvent>) -> Result<()> {
+    let batch = DocumentBatch { partition_key: "k".to_owned(), operations: Vec::new(), events };
+    match store.commit(batch).await {
+        Ok(_) => Ok(()),
+        Err(DocumentError::Store(error)) => Err(error),
+        Err(other) => panic!("the batch is refused: {other}"),
     }
 }
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use postrider_app::Outbox;
 use postrider_core::*;
-use postrider_store_sqlite::Outbox;
 
 use crate::support::*;
 
@@ -45,7 +45,7 @@ async fn a_commit_by_somebody_else_wakes_readers_too() {
     let heard = measure_wakeup(&fixture, async || {
         let mut connection = fixture.connect();
         let tx = connection.transaction().expect("begin");
-        Outbox::default().append(&tx, &[event("k", "1")]).expect("append");
+        Outbox::new().append_blocking(&tx, &[event("k", "1")]).expect("append");
         tx.commit().expect("commit");
     })
     .await;
@@ -58,7 +58,7 @@ async fn a_commit_long_after_its_first_write_wakes_readers() {
     let fixture = Fixture::new(1).await;
     let mut connection = fixture.connect();
     let tx = connection.transaction().expect("begin");
-    Outbox::default().append(&tx, &[event("k", "1")]).expect("append");
+    Outbox::new().append_blocking(&tx, &[event("k", "1")]).expect("append");
     tx.cache_flush().expect("write to the log");
     let heard = measure_wakeup(&fixture, async move || tx.commit().expect("commit")).await;
     assert!(heard < Duration::from_secs(1), "{heard:?}");
@@ -74,7 +74,7 @@ async fn what_appends_nothing_wakes_nobody() {
     let lease = fixture.acquire_lease(&p(0, 1), "r").await;
     let mut waiter = std::pin::pin!(store.changed());
     for _ in 0..20 {
-        fixture.store.renew(&[&lease], TTL).await.expect("renew");
+        fixture.store.heartbeat(lease.group(), &[&lease], TTL).await.expect("renew").renewals;
         let woken = tokio::time::timeout(Duration::from_millis(10), &mut waiter).await;
         assert!(woken.is_err(), "a renewal is no news");
     }
