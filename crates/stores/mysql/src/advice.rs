@@ -7,10 +7,10 @@ use postrider_core::limits::MAX_PAYLOAD_BYTES;
 use postrider_core::store::{Advice, to_i64};
 use postrider_core::{Code, Level, Result};
 
+use crate::codes;
 use crate::error::find_server_error;
 use crate::migrate::{Procedures, check_procedures, has_key_locks};
 use crate::store::{LEASE_CONNECTIONS, MySqlStore};
-use crate::{codes, renewal};
 
 /// Reads the server variables to check. `SHOW` omits a variable that the server does not have,
 /// whereas `SELECT @@name` would fail.
@@ -52,9 +52,10 @@ impl MySqlStore {
         let mut advice = Advice::default();
         let mut found = Vec::new();
         match check_procedures(&mut session).await? {
-            Procedures::Current => advice.weaker.extend(renewal::find_advice(&mut session).await?),
-            Procedures::Outdated => {
-                found.push((codes::MYSQL_OUTDATED, "the procedures have version 1".to_owned()));
+            Procedures::Current => {}
+            Procedures::Outdated(version) => {
+                let text = format!("the procedures have version {version}");
+                found.push((codes::MYSQL_OUTDATED, text));
             }
             Procedures::Failing(error) => {
                 let cause = find_server_error(&error).map_or("", |answer| &answer.message);
@@ -85,7 +86,7 @@ impl MySqlStore {
         for (code, text) in found {
             let is_problem = code.level == Level::Problem;
             let list = if is_problem { &mut advice.attention } else { &mut advice.weaker };
-            list.push(code.notice(format!("{text}; {}", code.remedy)));
+            list.push(code.notice(text).with_remedy(code.remedy));
         }
         Ok(advice)
     }

@@ -1,23 +1,18 @@
-//! Appends and cancels events in the application's transaction, by the installed procedures.
-//!
-//! A large batch takes several calls, which a savepoint undoes if one fails. Under REPEATABLE READ,
-//! MySQL then keeps a gap lock that blocks other appends until the transaction ends.
-//!
-//! Invariant: a call that fails appends nothing, even if it needed several statements.
+//! Appends events in a transaction of the store, such as that of a batch of documents, by the
+//! installed procedures.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use postrider_core::store::{check_append_count, encode_headers, split_by_bytes};
-use postrider_core::{ConsumerName, Event, EventId, NewEvent, OnDuplicate, Result, key_hash};
+use postrider_core::{Event, EventId, NewEvent, Result, key_hash};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::driver::{Argument, Call, OutboxTransaction};
-use crate::store::MySqlStore;
+use crate::connections::Session;
+use crate::row::values;
 
-const ACTION: &str = "append the events";
 /// The most bytes of events in one statement, well below any default of `max_allowed_packet`.
 const STATEMENT_BYTES: usize = 1 << 20;
 /// The number of rows in `postrider_key_locks`. A key's hash selects one row, called its slot.
@@ -26,117 +21,36 @@ const SLOTS: u32 = 65_536;
 /// batch, about 800 keys fall into such a range.
 const SLOTS_PER_CALL: u32 = 512;
 
-/// Appends events in the caller's transaction. It holds no connection.
-///
-/// New code uses `postrider_app::Outbox` instead.
-#[derive(Debug, Clone, Default)]
-#[non_exhaustive]
-pub struct Outbox;
-
-impl MySqlStore {
-    /// Returns the handle for appending events.
-    pub fn outbox(&self) -> Outbox {
-        Outbox
-    }
-}
-
-impl Outbox {
-    /// Returns the outbox of whichever database a transaction uses, without opening a store.
-    pub fn new() -> Self {
-        Self
-    }
-
-    /// Appends events in the given order and returns their ids. Their keys stay locked until `tx`
-    /// ends.
-    ///
-    /// # Errors
-    /// `Permanent` for an id that was appended before, too many events, or no open transaction.
-    /// `Transient` after a lock's timeout or a deadlock: retry the whole transaction.
-    ///
-    /// # Cancellation
-    /// A dropped call may leave some of the events in the transaction: roll it back.
-    pub async fn append(
-        &self,
-        tx: &mut impl OutboxTransaction,
-        events: &[NewEvent],
-    ) -> Result<Vec<EventId>> {
-        append(tx, events, OnDuplicate::Fail).await
-    }
-
-    /// Appends like [`append`](Self::append), with a choice for ids that were appended before.
-    pub async fn append_with(
-        &self,
-        tx: &mut impl OutboxTransaction,
-        events: &[NewEvent],
-        on_duplicate: OnDuplicate,
-    ) -> Result<Vec<EventId>> {
-        append(tx, events, on_duplicate).await
-    }
-
-    /// Removes an event that waits for its `not_before` time, and frees its id. If this returns
-    /// true and `tx` commits, the event is never published.
-    ///
-    /// # Errors
-    /// `Transient` after a lock's timeout or a deadlock.
-    pub async fn cancel(&self, tx: &mut impl OutboxTransaction, id: EventId) -> Result<bool> {
-        tx.call("cancel the event", "CALL postrider_cancel(?)", vec![Argument::from_text(id)]).await
-    }
-
-    /// Records in `tx` that `consumer` handles the event, and returns whether it is the first time.
-    /// It waits for another open handler of the same event.
-    ///
-    /// # Errors
-    /// `Transient` after a lock's timeout or a deadlock.
-    pub async fn first_time(
-        &self,
-        tx: &mut impl OutboxTransaction,
-        consumer: &ConsumerName,
-        id: EventId,
-    ) -> Result<bool> {
-        let arguments = vec![Argument::from_text(consumer), Argument::from_text(id)];
-        tx.call("mark the event as handled", "CALL postrider_first_time(?, ?)", arguments).await
-    }
-}
-
-async fn append(
-    tx: &mut dyn Call,
-    events: &[NewEvent],
-    on_duplicate: OnDuplicate,
-) -> Result<Vec<EventId>> {
+/// Appends the events in order. A large batch takes several calls, so after an error the caller
+/// must roll the transaction back.
+pub(crate) async fn append(session: &mut Session<'_>, events: &[NewEvent]) -> Result<()> {
     check_append_count(events)?;
     let identify = |new: &NewEvent| new.clone().identified(|| EventId::from_uuid(Uuid::now_v7()));
     let events: Vec<Event> = events.iter().map(identify).collect();
     let parts = split_by_bytes(&events, STATEMENT_BYTES, Event::cost_bytes);
-    let is_split = parts.len() > 1;
-    if is_split {
+    if parts.len() > 1 {
         for keys in format_keys(&events) {
-            tx.call(ACTION, "CALL postrider_lock_keys(?)", vec![keys]).await?;
+            session.query("CALL postrider_lock_keys(?)", values![keys]).await?;
         }
-        tx.call(ACTION, "SAVEPOINT postrider_parts", Vec::new()).await?;
     }
     for part in parts {
-        let (sql, arguments) = build_call(part, on_duplicate);
-        let result = tx.call(ACTION, sql, arguments).await;
-        if result.is_err() && is_split {
-            // The rollback to the savepoint fails only if the whole transaction is already gone.
-            let _ = tx.call(ACTION, "ROLLBACK TO SAVEPOINT postrider_parts", Vec::new()).await;
-        }
-        result?;
+        let (sql, arguments) = build_call(part);
+        session.query(sql, arguments).await?;
     }
-    Ok(events.iter().map(Event::id).collect())
+    Ok(())
 }
 
 /// Returns one argument for each call of `postrider_lock_keys`. To avoid deadlocks, the procedure
 /// locks keys in the order of a hash that begins with the slot. Each call therefore gets one range
 /// of slots, in ascending order.
-fn format_keys(events: &[Event]) -> Vec<Argument> {
+fn format_keys(events: &[Event]) -> Vec<String> {
     let keys = events.iter().filter(|event| event.not_before().is_none()).map(Event::key);
     let mut ranges = BTreeMap::<u32, BTreeSet<&str>>::new();
     for key in keys {
         ranges.entry(key_hash(key) % SLOTS / SLOTS_PER_CALL).or_default().insert(key.as_str());
     }
     let encode = |keys: BTreeSet<&str>| keys.iter().map(|key| json!({ "key": key })).collect();
-    ranges.into_values().map(encode).map(|keys: Value| Argument::from_text(keys)).collect()
+    ranges.into_values().map(encode).map(|keys: Value| keys.to_string()).collect()
 }
 
 fn format_due_time(event: &Event) -> Option<String> {
@@ -148,24 +62,19 @@ fn format_due_time(event: &Event) -> Option<String> {
 
 /// Returns the statement that appends the events, and its arguments. A single event's payload is
 /// sent as bytes, so that a large payload does not grow by base64.
-fn build_call(events: &[Event], on_duplicate: OnDuplicate) -> (&'static str, Vec<Argument>) {
-    let on_duplicate = Argument::from_text(match on_duplicate {
-        OnDuplicate::Fail => "fail",
-        OnDuplicate::Ignore => "ignore",
-    });
+fn build_call(events: &[Event]) -> (&'static str, Vec<mysql_async::Value>) {
     if let [event] = events {
-        let arguments = vec![
-            Argument::from_text(event.key().as_str()),
-            Argument::from_text(event.topic().as_str()),
-            Argument::from_text(event.event_type().as_str()),
-            Argument::Bytes(event.payload().to_vec()),
-            Argument::from_text(event.content_type().as_str()),
-            Argument::Text(encode_headers(event.headers())),
-            Argument::from_text(event.id()),
-            on_duplicate,
-            Argument::Text(format_due_time(event)),
+        let arguments = values![
+            event.key().as_str(),
+            event.topic().as_str(),
+            event.event_type().as_str(),
+            &event.payload()[..],
+            event.content_type().as_str(),
+            encode_headers(event.headers()),
+            event.id().to_string(),
+            format_due_time(event)
         ];
-        return ("CALL postrider_append(?, ?, ?, ?, ?, ?, ?, ?, ?)", arguments);
+        return ("CALL postrider_append(?, ?, ?, ?, ?, ?, ?, 'fail', ?)", arguments);
     }
     let encode = |event: &Event| {
         json!({
@@ -179,6 +88,6 @@ fn build_call(events: &[Event], on_duplicate: OnDuplicate) -> (&'static str, Vec
             "not_before": format_due_time(event),
         })
     };
-    let events = Argument::from_text(events.iter().map(encode).collect::<Value>());
-    ("CALL postrider_append_many(?, ?)", vec![events, on_duplicate])
+    let events = events.iter().map(encode).collect::<Value>().to_string();
+    ("CALL postrider_append_many(?, 'fail')", values![events])
 }

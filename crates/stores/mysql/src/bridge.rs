@@ -91,7 +91,11 @@ impl Connection {
         tls: Option<Arc<ClientConfig>>,
         options: OptsBuilder,
     ) -> Result<Self> {
-        let convert = |cause: io::Error| network_error(ACTION, cause);
+        // `source` skips the error inside an `io::Error`, which would hide the remedy of our own.
+        let convert = |cause: io::Error| match cause.downcast::<Error>() {
+            Ok(own) => network_error(ACTION, own),
+            Err(cause) => network_error(ACTION, cause),
+        };
         let is_private = tls.is_some() || address.socket.is_some();
         if is_private {
             platform::require_unix_sockets()?;
@@ -199,7 +203,8 @@ async fn forward_login(
         let flags = greeting.iter().skip_while(|byte| **byte != 0).nth(15);
         if flags.is_none_or(|flags| flags & SSL_FLAG == 0) || response.len() < SSL_REQUEST_BYTES {
             return Err(io::Error::other(
-                "the server does not offer TLS; turn it on there, or add ssl-mode=DISABLED to url",
+                Error::transient("the server does not offer TLS")
+                    .with_remedy("turn it on there, or add ssl-mode=DISABLED to url"),
             ));
         }
         response[1] |= SSL_FLAG;

@@ -25,9 +25,9 @@ const MOVES: &str = "(SELECT * FROM JSON_TABLE(?, '$[*]' COLUMNS (
         ON c.consumer = ? AND c.partition_id = CAST(j.id AS BINARY)";
 
 fn format_moves<'a>(advances: impl IntoIterator<Item = &'a Advance>) -> Result<String> {
-    let format = |Advance { lease, to, tally, filtered }: &Advance| {
+    let format = |Advance { lease, to, tally }: &Advance| {
         let to = u128::from_be_bytes(Ulid::to_bytes(to.to_ulid()?));
-        let counts = [tally.published, *filtered].map(to_i64);
+        let counts = [tally.published, tally.filtered].map(to_i64);
         Ok(json!([lease.partition().as_str(), format!("{to:032x}"), counts[0], counts[1]]))
     };
     Ok(advances.into_iter().map(format).collect::<Result<serde_json::Value>>()?.to_string())

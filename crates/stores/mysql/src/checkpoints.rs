@@ -58,17 +58,6 @@ impl Checkpoints for MySqlStore {
         to: &Position,
         tally: Tally,
     ) -> Result<()> {
-        self.advance_filtered(lease, consumer, to, tally, 0).await
-    }
-
-    async fn advance_filtered(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        to: &Position,
-        tally: Tally,
-        filtered: u64,
-    ) -> Result<()> {
         let target = to.to_ulid()?;
         let consumer = consumer.as_str();
         let partition = lease.partition().as_str();
@@ -95,7 +84,7 @@ impl Checkpoints for MySqlStore {
             "UPDATE postrider_checkpoints SET position = ?, published = published + ?,
                 filtered = filtered + ?, group_name = ?, updated_ms = {NOW} WHERE {IS_OWN}"
         );
-        let added = if stored == Some(target) { (0, 0) } else { (tally.published, filtered) };
+        let added = if stored == Some(target) { (0, 0) } else { (tally.published, tally.filtered) };
         let group = lease.group().as_str();
         session.execute(&sql, values![bytes, added.0, added.1, group, consumer, partition]).await?;
         self.commit_fenced(session, lease).await

@@ -20,16 +20,10 @@ postrider_core::codes! {
             or "run postrider init as an account that keeps its privileges, then CALL \
                 postrider_grant again; dump with --routines";
         Advice Warning MYSQL_OUTDATED "mysql.outdated"
-            "with older procedures, a cancelled append can lose its event, and a grant can create \
-             an account"
-            or "run postrider init as an administrator who may read the database mysql and grant \
-                privileges";
-        Advice Warning MYSQL_OLD_PROCEDURES "mysql.old-procedures"
-            "the appends of schema version 2 are slower, and can deadlock with a dump until init \
-             has corrected them"
-            or "run postrider init once as the account that created the procedures, with ALTER \
-                ROUTINE and EXECUTE on the database; docs/stores/mysql.md says how to get the \
-                faster appends on MySQL";
+            "older procedures are slower and can deadlock with a dump, and with those of version 1 \
+             a cancelled append can lose its event"
+            or "upgrade them as an administrator while no application appends, as \
+                docs/stores/mysql.md says";
         Advice Problem MYSQL_BINLOG_FORMAT "mysql.binlog-format"
             "the server cannot log the relay's writes as statements"
             or "set binlog_format to ROW";

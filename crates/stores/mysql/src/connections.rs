@@ -251,11 +251,6 @@ impl Session<'_> {
         self.connection.as_mut().expect("a session has its connection until it is dropped")
     }
 
-    /// Returns a further pool with this session's login.
-    pub(crate) fn create_pool(&self, config: &MySqlConfig, size: usize) -> Pool {
-        Pool::new(&self.pool.login, config, size)
-    }
-
     pub(crate) fn driver(&mut self) -> &mut Conn {
         &mut self.connection().driver
     }
@@ -407,7 +402,7 @@ pub(crate) async fn is_in_transaction(driver: &mut Conn) -> Result<bool> {
 
 /// Runs `sql` and returns its rows. With parameters, it is a prepared statement. Without, it is
 /// sent as text and may hold several statements.
-pub(crate) async fn fetch(
+async fn fetch(
     driver: &mut impl Queryable,
     sql: &str,
     values: Vec<Value>,

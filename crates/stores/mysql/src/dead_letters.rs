@@ -69,8 +69,8 @@ fn build_condition(filter: &DeadLetterFilter, after: Option<DeadLetterId>) -> (S
     (sql, values)
 }
 
-fn to_values(letter: &NewDeadLetter, log: Option<&AttemptLog>) -> Vec<Value> {
-    let NewDeadLetter { entry, state, reason, attempts } = letter;
+fn to_values(letter: &NewDeadLetter) -> Vec<Value> {
+    let NewDeadLetter { entry, state, reason, attempts, log } = letter;
     let event = entry.event();
     values![
         entry.position().as_bytes(),
@@ -86,7 +86,7 @@ fn to_values(letter: &NewDeadLetter, log: Option<&AttemptLog>) -> Vec<Value> {
         event.map(|event| event.content_type().as_str()),
         event.and_then(|event| encode_headers(event.headers())),
         Some(entry.payload()).filter(|all| all.len() <= PIECE_BYTES).map(|all| all.to_vec()),
-        log.and_then(AttemptLog::encode),
+        log.encode(),
         entry.cost_bytes(),
     ]
 }
@@ -175,21 +175,6 @@ impl MySqlStore {
         );
         self.connect("change the dead letters' state").await?.execute(&sql, values).await
     }
-
-    async fn remove_delivered(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        ids: &[DeadLetterId],
-        counted_by: CountedBy,
-    ) -> Result<()> {
-        let is_counted = counted_by == CountedBy::Removal;
-        let mut session = self.begin("remove the delivered dead letters").await?;
-        let numbers: Vec<_> = ids.iter().map(|id| id.get()).collect();
-        let owner = (consumer.as_str(), lease.partition().as_str());
-        remove(&mut session, owner, &numbers, is_counted.then_some("published")).await?;
-        self.commit_fenced(session, lease).await
-    }
 }
 
 #[async_trait]
@@ -198,17 +183,7 @@ impl DeadLetters for MySqlStore {
         &self,
         lease: &HeldLease,
         consumer: &ConsumerName,
-        letters: &[NewDeadLetter],
-    ) -> Result<u64> {
-        self.park_with_logs(lease, consumer, letters, &[]).await
-    }
-
-    async fn park_with_logs(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
         mut letters: &[NewDeadLetter],
-        logs: &[AttemptLog],
     ) -> Result<u64> {
         let owner = (consumer.as_str(), lease.partition().as_str());
         let mut session = self.begin("park the dead letters").await?;
@@ -216,7 +191,6 @@ impl DeadLetters for MySqlStore {
             "(?, ?, ?, ?, ?, ?, {NOW}, {NOW}, ?, ?, ?, ?, ?, ?, ?, ?,
                 IFNULL(CAST(? AS BINARY), @postrider_payload), ?, ?)"
         );
-        let mut logs = logs.iter();
         let mut added = 0;
         let mut has_pieces = false;
         while !letters.is_empty() {
@@ -228,7 +202,7 @@ impl DeadLetters for MySqlStore {
                     has_pieces = true;
                 }
                 values.extend(values![owner.0, owner.1]);
-                values.extend(to_values(letter, logs.next()));
+                values.extend(to_values(letter));
             }
             letters = &letters[count..];
             let rows = join_list(std::iter::repeat_n(&row, count));
@@ -279,14 +253,15 @@ impl DeadLetters for MySqlStore {
         self.count_letters(IS_BLOCKING, values![consumer.as_str(), partition.as_str()]).await
     }
 
-    async fn released_after(
+    async fn released(
         &self,
         consumer: &ConsumerName,
         partition: &PartitionId,
-        after: DeadLetterId,
+        after: Option<DeadLetterId>,
         limit: BatchLimit,
     ) -> Result<Vec<DeadLetter>> {
-        let own = values![consumer.as_str(), partition.as_str(), after.get()];
+        let own =
+            values![consumer.as_str(), partition.as_str(), after.map_or(0, DeadLetterId::get)];
         let values = [own.clone(), own, values![to_i64(limit.records.max(1))]].concat();
         self.select_letters(IS_RELEASED, values, limit.bytes).await
     }
@@ -296,32 +271,17 @@ impl DeadLetters for MySqlStore {
         lease: &HeldLease,
         consumer: &ConsumerName,
         ids: &[DeadLetterId],
+        counted_by: CountedBy,
     ) -> Result<()> {
-        self.remove_delivered(lease, consumer, ids, CountedBy::Removal).await
-    }
-
-    async fn resolve_uncounted(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        ids: &[DeadLetterId],
-    ) -> Result<u64> {
-        self.remove_delivered(lease, consumer, ids, CountedBy::Checkpoint).await?;
-        Ok(ids.len() as u64)
+        let is_counted = counted_by == CountedBy::Removal;
+        let mut session = self.begin("remove the delivered dead letters").await?;
+        let numbers: Vec<_> = ids.iter().map(|id| id.get()).collect();
+        let owner = (consumer.as_str(), lease.partition().as_str());
+        remove(&mut session, owner, &numbers, is_counted.then_some("published")).await?;
+        self.commit_fenced(session, lease).await
     }
 
     async fn refuse(
-        &self,
-        lease: &HeldLease,
-        id: DeadLetterId,
-        state: DeadLetterState,
-        reason: &str,
-        attempts: u32,
-    ) -> Result<()> {
-        self.refuse_with_log(lease, id, state, reason, attempts, &AttemptLog::default()).await
-    }
-
-    async fn refuse_with_log(
         &self,
         lease: &HeldLease,
         id: DeadLetterId,

@@ -12,7 +12,7 @@ use postrider_core::{
 use postrider_transport::AnswerSize;
 use uuid::Uuid;
 
-use crate::append::Outbox;
+use crate::append::append;
 use crate::connections::Session;
 use crate::error::{DUPLICATE_KEY, find_server_error, has_number};
 use crate::row::{NOW, Row, values};
@@ -140,7 +140,7 @@ impl DocumentStore for MySqlStore {
                 let etag = format_etag(apply(&mut session, &batch.partition_key, operation).await?);
                 saved.push(SavedDocument { id: operation.id().to_owned(), etag });
             }
-            let appended = Outbox.append(&mut session, &batch.events).await;
+            let appended = append(&mut session, &batch.events).await;
             appended.map_err(|error| convert_refusal(error, &batch.events))
         };
         if let Err(error) = work.await {

@@ -14,7 +14,6 @@ pub(crate) const NO_COLUMN: u16 = 1054;
 pub(crate) const DUPLICATE_KEY: u16 = 1062;
 pub(crate) const NO_TABLE: u16 = 1146;
 pub(crate) const LOCK_TIMEOUT: u16 = 1205;
-pub(crate) const DEADLOCK: u16 = 1213;
 pub(crate) const OUT_OF_RANGE: u16 = 1690;
 
 fn classify(number: u16) -> (ErrorKind, Option<&'static Code>) {
@@ -65,16 +64,6 @@ pub fn mysql_error(action: &str, error: mysql_async::Error) -> Error {
         }
         // Only the error's text is kept, because its `Debug` output shows rows and packets.
         other => Error::transient(action.to_owned()).with_source(other.to_string()),
-    }
-}
-
-#[cfg(feature = "sqlx")]
-pub(crate) fn sqlx_error(action: &str, error: sqlx::Error) -> Error {
-    use sqlx::mysql::MySqlDatabaseError;
-    let cause = error.as_database_error().and_then(|cause| cause.try_downcast_ref());
-    match cause.map(MySqlDatabaseError::number) {
-        Some(number) => server_error(action, number, error),
-        None => network_error(action, error),
     }
 }
 

@@ -14,8 +14,8 @@ use postrider_core::limits::{MAX_HEADERS_JSON_BYTES, MAX_PAYLOAD_BYTES, OVERSIZE
 use postrider_core::store::{Cells, RowDecoder, count_fitting};
 use postrider_core::ulid::Ulid;
 use postrider_core::{
-    BatchLimit, ConsumerName, Entry, Error, Event, Feed, FeedPage, LaterEvents, ListedPartition,
-    PartitionId, Position, Result, Timestamp,
+    BatchLimit, ConsumerName, Entry, Error, ErrorKind, Event, Feed, FeedPage, LaterEvents,
+    ListedPartition, Notice, PartitionId, Position, Result, Timestamp,
 };
 use tokio::time::Instant;
 
@@ -50,11 +50,10 @@ fn select_rows(partition: &PartitionId) -> Result<(&'static str, u32)> {
     Ok((sql, to_number(partition)?))
 }
 
-fn describe_pruned(what: &str, horizon: Ulid) -> String {
-    format!(
-        "{what} is below the retention horizon {horizon}: older events were deleted; start at the \
-         oldest event instead"
-    )
+fn describe_pruned(what: &str, horizon: Ulid) -> Notice {
+    let problem =
+        format!("{what} is below the retention horizon {horizon}: older events were deleted");
+    Notice::from(problem).with_remedy("start at the oldest event instead")
 }
 
 impl MySqlStore {
@@ -103,21 +102,22 @@ impl MySqlStore {
 
     fn check_position(&self, after: Ulid, state: &State, summary: &Row) -> Result<()> {
         let now = summary.read_time(6)?.max(state.head.time());
-        let text = if after == START || after == state.horizon || summary.read_flag(4)? {
+        let refusal = if after == START || after == state.horizon || summary.read_flag(4)? {
             return Ok(());
         } else if after < state.horizon {
             describe_pruned(&format!("position {after}"), state.horizon)
         } else if after.is_plain_time() && after.time() <= now {
             return Ok(());
         } else {
-            format!(
+            let problem = format!(
                 "position {after} is not in this feed, whose head is {}: it comes from another \
-                 database, or was lost in a failover or restore; start at a time instead",
+                 database, or was lost in a failover or restore",
                 state.head
-            )
+            );
+            Notice::from(problem).with_remedy("start at a time instead")
         };
         let is_lost = Some(after) <= self.losses().lost_head;
-        Err(if is_lost { Error::fenced(text) } else { Error::permanent(text) })
+        Err(refusal.to_error(if is_lost { ErrorKind::Fenced } else { ErrorKind::Permanent }))
     }
 
     async fn fetch_entries(
@@ -270,7 +270,7 @@ impl Feed for MySqlStore {
         let State { head, horizon, .. } = self.read_current_state(partition).await?;
         let position = Ulid::from_time(time);
         if position < horizon {
-            return Err(Error::permanent(describe_pruned("the time", horizon)));
+            return Err(describe_pruned("the time", horizon).to_error(ErrorKind::Permanent));
         }
         Ok(position.min(head).into())
     }

@@ -5,20 +5,20 @@
 use async_trait::async_trait;
 use postrider_adapter::text::escape;
 use postrider_adapter::{
-    AbortReason, Checklist, CodeGroups, Declare, Finding, Location, MemberRows, Migration,
-    OpenSource, Opening, Outcome, ProbeRequest, Remover, ScratchSettings, SourceAdapter, Writer,
+    Checklist, CodeGroups, Declare, Finding, Location, MemberRows, Migration, OpenSource, Opening,
+    Outcome, ProbeRequest, Remover, ScratchSettings, SourceAdapter, TransactionEnd, Writer,
     wrap_raise, wrap_writer,
 };
 use postrider_core::{Error, GroupName, Notice, Result, SchemaOnOpen, Step};
 use postrider_settings::{Section, Settings};
 use postrider_transport::tls::Verify;
 
+use crate::append::append;
 use crate::config::MySqlConfig;
 use crate::member_query::query_members;
 use crate::migrate::SCHEMA_VERSION;
 use crate::script::{
-    Delimiter, RECORD_4, Replacement, format_inbox_script, format_install, format_upgrade,
-    format_upgrade_from_2, mark_statements,
+    Delimiter, Replacement, format_inbox_script, format_install, format_upgrade, mark_statements,
 };
 use crate::store::{LEASE_CONNECTIONS, MySqlStore};
 use crate::{codes, probe};
@@ -51,10 +51,8 @@ impl SourceAdapter for MySqlKind {
         let Ok(address) = MySqlConfig::read(section).parse_address() else { return Vec::new() };
         let mut notices = Vec::new();
         if address.verify == Some(Verify::Nothing) {
-            notices.push(codes::CONFIG_WEAK.notice(
-                "url: this ssl-mode accepts any certificate, so a fake server could steal the \
-                 password; use ssl-mode=VERIFY_IDENTITY, or set ca_file",
-            ));
+            notices.push(codes::CONFIG_WEAK.notice("url: this ssl-mode accepts any certificate, so a fake server could steal the \
+                 password").with_remedy("use ssl-mode=VERIFY_IDENTITY, or set ca_file"));
         }
         if !address.ignored.is_empty() {
             let names = address.ignored.join(", ");
@@ -74,12 +72,8 @@ impl SourceAdapter for MySqlKind {
         let delimiter = Delimiter::FOR_CLIENT;
         let script = if migration.from == 0 {
             format_install(&MySqlConfig::read(section), delimiter)
-        } else if migration.from == 1 {
+        } else if i64::from(migration.from) < SCHEMA_VERSION {
             format_upgrade(Replacement { keeps_grants: true, is_atomic: false }, delimiter)
-        } else if migration.from == 2 {
-            format_upgrade_from_2(delimiter)
-        } else if migration.from == 3 {
-            RECORD_4.to_owned()
         } else {
             return Ok(heading);
         };
@@ -112,7 +106,7 @@ impl SourceAdapter for MySqlKind {
         MySqlConfig::read(section).connections + LEASE_CONNECTIONS
     }
 
-    fn check_member_query(&self) -> Result<(), &'static str> {
+    fn check_member_query(&self) -> Result<()> {
         Ok(())
     }
 
@@ -128,7 +122,7 @@ impl SourceAdapter for MySqlKind {
         let changes = store.repairs().to_vec();
         let raise = wrap_raise(&store, |store, to| async move { store.raise_partitions(to).await });
         let opened =
-            OpenSource::from_feed(store, poll, opening, SCHEMA_VERSION, |store| async move {
+            OpenSource::from_feed(store, poll, opening, SCHEMA_VERSION, |store, _| async move {
                 store.read_advice().await
             });
         Ok(OpenSource { changes, raise, ..opened })
@@ -158,14 +152,12 @@ impl SourceAdapter for MySqlKind {
     async fn open_writer(&self, section: &Section) -> Result<Writer> {
         let store = MySqlStore::open(MySqlConfig::read(section)).await?;
         Ok(wrap_writer(store, |store, events, ending| async move {
-            let outbox = store.outbox();
-            let done = store.transaction(move |tx| {
-                Box::pin(async move {
-                    outbox.append(tx, &events).await?;
-                    AbortReason::end(ending)
-                })
-            });
-            AbortReason::ignore_intended(done.await)
+            let mut session = store.begin("append the events").await?;
+            append(&mut session, &events).await?;
+            match ending {
+                TransactionEnd::Commit => session.commit().await,
+                TransactionEnd::Rollback => session.end("ROLLBACK").await,
+            }
         }))
     }
 

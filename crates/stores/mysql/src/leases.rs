@@ -183,6 +183,18 @@ impl MySqlStore {
         let mut session = self.inner.lease_pool.take("renew the leases").await?;
         Ok(session.execute(&sql, values).await? == leases.len() as u64)
     }
+
+    async fn renew_leases(&self, leases: &[&HeldLease], ttl: Duration) -> Result<Vec<Renewal>> {
+        let mut renewals = vec![Renewal::Renewed; leases.len()];
+        if !leases.is_empty() && !self.renew_all(leases, ttl).await? {
+            for (lease, renewal) in leases.iter().zip(&mut renewals) {
+                if !self.renew_all(&[*lease], ttl).await? {
+                    *renewal = Renewal::Lost;
+                }
+            }
+        }
+        Ok(renewals)
+    }
 }
 
 #[async_trait]
@@ -270,25 +282,13 @@ impl Leases for MySqlStore {
         Ok(Acquired::Held(lease))
     }
 
-    async fn renew(&self, leases: &[&HeldLease], ttl: Duration) -> Result<Vec<Renewal>> {
-        let mut renewals = vec![Renewal::Renewed; leases.len()];
-        if !leases.is_empty() && !self.renew_all(leases, ttl).await? {
-            for (lease, renewal) in leases.iter().zip(&mut renewals) {
-                if !self.renew_all(&[*lease], ttl).await? {
-                    *renewal = Renewal::Lost;
-                }
-            }
-        }
-        Ok(renewals)
-    }
-
     async fn heartbeat(
         &self,
         group: &GroupName,
         leases: &[&HeldLease],
         ttl: Duration,
     ) -> Result<Heartbeat> {
-        let renewals = self.renew(leases, ttl).await?;
+        let renewals = self.renew_leases(leases, ttl).await?;
         // A failure must not cost the leases. Without news, the relay asks separately.
         let news = match leases.iter().zip(&renewals).find(|(_, one)| **one == Renewal::Renewed) {
             Some((lease, _)) => self.read_news(group, lease.holder(), ttl).await.ok(),

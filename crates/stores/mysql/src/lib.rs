@@ -35,12 +35,10 @@ mod config;
 mod connections;
 mod dead_letters;
 mod documents;
-mod driver;
 mod error;
 mod feed;
 mod history;
 mod idle_keys;
-mod inbox;
 #[cfg(feature = "kind")]
 pub mod kind;
 mod later;
@@ -56,25 +54,18 @@ mod probe;
 mod progress;
 #[cfg(feature = "kind")]
 mod removal;
-mod renewal;
 mod retention;
 mod row;
 mod script;
 mod state;
 mod store;
-mod swap;
 mod tail;
 
-pub use append::Outbox;
 pub use config::MySqlConfig;
-pub use driver::OutboxTransaction;
 pub use error::mysql_error;
-pub use inbox::MySqlInbox;
 pub use migrate::SCHEMA_VERSION;
 pub use mysql_async;
 pub use postrider_core::SchemaOnOpen;
 pub use postrider_transport::{AuthConfig, AuthMethod, TlsConfig};
 pub use script::schema_sql;
-#[cfg(feature = "sqlx")]
-pub use sqlx;
 pub use store::MySqlStore;

@@ -1,7 +1,7 @@
 //! Decides which installation or upgrade script a database needs, and runs it.
 //!
 //! Invariant: an account that cannot restore the procedures' grants never replaces procedures that
-//! work. Relays deliver from the tables of either version, so the upgrade can wait for an
+//! work. Relays deliver from the tables of every version, so the upgrade can wait for an
 //! administrator.
 
 use std::time::Duration;
@@ -13,8 +13,7 @@ use crate::codes;
 use crate::config::MySqlConfig;
 use crate::connections::Session;
 use crate::error::{LOCK_TIMEOUT, NO_TABLE, has_number};
-use crate::renewal;
-use crate::script::{Delimiter, Replacement, format_install, format_upgrade};
+use crate::script::{Delimiter, RECORD_4, Replacement, format_install, format_upgrade};
 use crate::state::missing_state_error;
 
 /// The version of the tables that this program creates.
@@ -22,14 +21,24 @@ pub const SCHEMA_VERSION: i64 = 4;
 
 /// How often a script is tried while an open transaction blocks it. Appends continue during the
 /// pause between attempts.
-pub(crate) const ATTEMPTS: u32 = 10;
-pub(crate) const PAUSE: Duration = Duration::from_secs(2);
+const ATTEMPTS: u32 = 10;
+const PAUSE: Duration = Duration::from_secs(2);
+
+/// Reads the version that `postrider_check` reports, the recorded version, and whether a procedure
+/// of version 2 is in use. The recorded version can be 4 even then, if the account that recorded it
+/// could not read the definitions. Only their creator and administrators can.
+const CHECK: &str = "SET @postrider_version = 1; CALL postrider_check();
+    SELECT @postrider_version, IFNULL((SELECT MAX(version) FROM postrider_state), 0),
+        EXISTS (SELECT 1 FROM information_schema.routines WHERE routine_schema = DATABASE()
+            AND routine_name IN ('postrider_append_json', 'postrider_check')
+            AND routine_definition NOT LIKE '%postrider_append_event%')";
 
 /// The state of the installed procedures, as a call of `postrider_check` shows it.
 pub(crate) enum Procedures {
     Current,
-    /// The procedures work, but belong to version 1.
-    Outdated,
+    /// The procedures work, but belong to this earlier version. Version 3 may hold the procedures
+    /// of version 2, or the current ones.
+    Outdated(i64),
     Failing(Error),
 }
 
@@ -58,8 +67,7 @@ pub(crate) async fn open(
 async fn is_complete(session: &mut Session<'_>) -> Result<bool> {
     Ok(find_identity(session).await?.is_some()
         && matches!(check_procedures(session).await?, Procedures::Current)
-        && has_key_locks(session).await?
-        && !renewal::is_due(session).await?)
+        && has_key_locks(session).await?)
 }
 
 async fn repair(
@@ -88,9 +96,11 @@ async fn repair(
     }
     let created = "created the procedures again; call postrider_grant again".to_owned();
     let found = check_procedures(session).await?;
-    if matches!(found, Procedures::Current) {
+    if matches!(found, Procedures::Current | Procedures::Outdated(3)) {
         repairs.extend(failure.map(|_| created));
-        repairs.extend(renewal::renew(session, config, is_mariadb).await?);
+        if matches!(found, Procedures::Outdated(_)) {
+            repairs.push(upgrade_version_3(session).await?);
+        }
         return Ok(repairs);
     }
     let replacement = Replacement { keeps_grants: true, is_atomic: is_mariadb };
@@ -98,8 +108,8 @@ async fn repair(
     repairs.push(match (run_script(session, &script).await, found) {
         (Ok(()), _) if failure.is_some() => created,
         (Ok(()), _) => "replaced the procedures, which now run as this account".to_owned(),
-        (Err(error), Procedures::Outdated) if lacks_rights(&error) => {
-            format!("left the procedures of version 1; {}", codes::MYSQL_OUTDATED.remedy)
+        (Err(error), Procedures::Outdated(version)) if lacks_rights(&error) => {
+            describe_left(version)
         }
         (Err(error), _) if lacks_rights(&error) => {
             let replacement = Replacement { keeps_grants: false, ..replacement };
@@ -114,23 +124,39 @@ async fn repair(
     }
 }
 
-pub(crate) fn lacks_rights(error: &Error) -> bool {
+/// Records version 4 if the procedures are current, and says what was done.
+///
+/// It replaces no procedure. Writers may be running on version 3 during a rolling upgrade, and
+/// their calls would fail or wait. The operator stops them, and runs the printed script.
+async fn upgrade_version_3(session: &mut Session<'_>) -> Result<String> {
+    match session.run(RECORD_4).await {
+        // The procedures work, so a program that only opens the store must not fail here.
+        Err(error) if lacks_rights(&error) || error.is_retryable() => return Ok(describe_left(3)),
+        result => result?,
+    };
+    Ok(match check_procedures(session).await? {
+        Procedures::Current => "recorded version 4".to_owned(),
+        _ => describe_left(3),
+    })
+}
+
+fn describe_left(version: i64) -> String {
+    format!("left the procedures of version {version}; {}", codes::MYSQL_OUTDATED.remedy)
+}
+
+fn lacks_rights(error: &Error) -> bool {
     error.code() == Some(codes::MYSQL_RIGHTS)
 }
 
-pub(crate) async fn run_script(session: &mut Session<'_>, script: &str) -> Result<()> {
+async fn run_script(session: &mut Session<'_>, script: &str) -> Result<()> {
     for _ in 0..ATTEMPTS {
         match session.run(script).await {
             Err(error) if has_number(&error, LOCK_TIMEOUT) => tokio::time::sleep(PAUSE).await,
             result => return result.map(drop),
         }
     }
-    Err(open_transaction_error())
-}
-
-pub(crate) fn open_transaction_error() -> Error {
-    Error::transient("an open transaction uses the outbox, and appends would have to wait for it")
-        .with_remedy("let it end, then run postrider init again")
+    let problem = "an open transaction uses the outbox, and appends would have to wait for it";
+    Err(Error::transient(problem).with_remedy("let it end, then run postrider init again"))
 }
 
 fn check_server(version: &str) -> Result<()> {
@@ -162,13 +188,18 @@ async fn find_identity(session: &mut Session<'_>) -> Result<Option<String>> {
 /// Checks the installed procedures. Returns an error only if it is retryable; any other error
 /// becomes `Procedures::Failing`.
 pub(crate) async fn check_procedures(session: &mut Session<'_>) -> Result<Procedures> {
-    let sql = "SET @postrider_version = 1; CALL postrider_check(); SELECT @postrider_version";
-    match session.query_one(sql, Vec::new()).await {
-        Ok(row) if row.read_signed(0)? < 2 => Ok(Procedures::Outdated),
-        Ok(_) => Ok(Procedures::Current),
-        Err(error) if error.is_retryable() => Err(error),
-        Err(error) => Ok(Procedures::Failing(error)),
-    }
+    let row = match session.query_one(CHECK, Vec::new()).await {
+        Err(error) if !error.is_retryable() => return Ok(Procedures::Failing(error)),
+        row => row?,
+    };
+    let recorded = row.read_signed(1)?;
+    Ok(if row.read_signed(0)? < 2 {
+        Procedures::Outdated(1)
+    } else if recorded < SCHEMA_VERSION || row.read_flag(2)? {
+        Procedures::Outdated(recorded.min(3))
+    } else {
+        Procedures::Current
+    })
 }
 
 /// Returns whether `postrider_key_locks` has all its rows. One statement fills the table, so

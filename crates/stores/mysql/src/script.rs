@@ -10,7 +10,7 @@ use crate::config::MySqlConfig;
 use crate::row::join_list;
 use crate::state::{START, format_generations};
 
-pub(crate) const BEGIN: &str = include_str!("../schema/begin.sql");
+const BEGIN: &str = include_str!("../schema/begin.sql");
 const END: &str = include_str!("../schema/end.sql");
 const INSERT_STATE: &str = include_str!("../schema/state.sql");
 const INBOX_TABLES: &str = include_str!("../schema/tables/inbox.sql");
@@ -24,7 +24,7 @@ const TABLES: [&str; 5] = [
 const SAVE_GRANTS: &str = include_str!("../migrations/save_grants.sql");
 const GRANT_AGAIN: &str = include_str!("../migrations/grant_again.sql");
 const ADD_COLUMNS: &str = include_str!("../migrations/0002_columns.sql");
-pub(crate) const RECORD_3: &str = include_str!("../migrations/0003_version.sql");
+const RECORD_3: &str = include_str!("../migrations/0003_version.sql");
 /// Records version 4 if the procedures are current. It replaces none.
 pub(crate) const RECORD_4: &str = include_str!("../migrations/0004_version.sql");
 
@@ -84,20 +84,22 @@ pub(crate) struct Replacement {
     pub(crate) is_atomic: bool,
 }
 
-/// Returns the procedures of every version. An upgrade leaves those that only older versions use,
-/// because a running call may still need them.
+/// Procedures that a database may hold although no script of this version leaves them there.
+const OBSOLETE: [&str; 7] = [
+    "grant_again",
+    "insert",
+    "undo",
+    "delete_inserted",
+    "append_single",
+    "insert_usual_drafts",
+    "try_definer",
+];
+
+/// Returns the procedures of every schema version, so that a removal leaves none.
 #[cfg(feature = "kind")]
 pub(crate) fn list_procedures() -> impl Iterator<Item = String> {
-    let others = [
-        "grant_again",
-        "insert",
-        "undo",
-        "delete_inserted",
-        "append_single",
-        "insert_usual_drafts",
-        "try_definer",
-    ];
-    PROCEDURES.iter().map(|(name, _)| *name).chain(others).map(|name| format!("postrider_{name}"))
+    let names = PROCEDURES.iter().map(|(name, _)| *name).chain(OBSOLETE);
+    names.map(|name| format!("postrider_{name}"))
 }
 
 #[cfg(feature = "kind")]
@@ -136,39 +138,8 @@ pub(crate) fn format_install(config: &MySqlConfig, delimiter: Delimiter) -> Stri
         .replace("{generations}", &format_generations(&[(config.partitions, START)]))
 }
 
-/// The procedures of version 2 that behave differently: `insert_drafts` refuses extra members of a
-/// batch, and `begin_call` lets appends deadlock with a dump. Nobody is granted either of them.
-/// The others are only slower.
-pub(crate) const CORRECTED: [&str; 2] = ["insert_drafts", "begin_call"];
-
-/// Returns the script that upgrades version 2, for a migration tool.
-#[cfg(feature = "kind")]
-pub(crate) fn format_upgrade_from_2(delimiter: Delimiter) -> String {
-    let changed = PROCEDURES.iter().filter(|(name, _)| CORRECTED.contains(name));
-    let statements = changed.flat_map(|(name, sql)| {
-        let mut statements = format_replacement(name, sql, false);
-        statements.push("SET SESSION lock_wait_timeout = 1".to_owned());
-        statements
-    });
-    format_script(&[&delimiter.join(statements), RECORD_3, RECORD_4])
-}
-
-/// Returns the script that replaces every procedure on MariaDB, where that fails no call and drops
-/// no grant. `definer` is the clause that names the account as which they run.
-pub(crate) fn format_atomic_upgrade(definer: &str) -> String {
-    let procedures = PROCEDURES.iter().map(|(_, sql)| format_procedure("{create}", sql));
-    format_script(&[&Delimiter::FOR_DRIVER.join(procedures), RECORD_3, RECORD_4])
-        .replace("{create}", &format!("CREATE OR REPLACE {definer} PROCEDURE"))
-}
-
-/// Returns the statement that creates a procedure if it is missing. It needs the session settings
-/// of [`BEGIN`].
-pub(crate) fn format_creation(name: &str, definer: &str) -> String {
-    let (_, sql) = PROCEDURES.iter().find(|(own, _)| *own == name).expect("a procedure of ours");
-    format_procedure(&format!("CREATE {definer} PROCEDURE IF NOT EXISTS"), sql)
-}
-
-/// Returns the script that upgrades the tables and replaces every procedure.
+/// Returns the script that upgrades any earlier version, and replaces every procedure. Calls fail
+/// meanwhile, unless the replacement is atomic.
 pub(crate) fn format_upgrade(replacement: Replacement, delimiter: Delimiter) -> String {
     let mut statements = Vec::new();
     for (name, definition) in PROCEDURES {
@@ -183,7 +154,9 @@ pub(crate) fn format_upgrade(replacement: Replacement, delimiter: Delimiter) -> 
     let drop = "DROP PROCEDURE IF EXISTS postrider_grant_again;\n";
     let create = delimiter.join([format_procedure(CREATE, GRANT_AGAIN)]);
     let before = [&TABLES.join("\n"), drop, &create, grants, ADD_COLUMNS].join("\n");
-    format_script(&[&before, &delimiter.join(statements), drop, forget_grants, RECORD_3, RECORD_4])
+    let obsolete = OBSOLETE.map(|name| format!("DROP PROCEDURE IF EXISTS postrider_{name};\n"));
+    let after = [&obsolete.concat(), forget_grants, RECORD_3, RECORD_4].join("\n");
+    format_script(&[&before, &delimiter.join(statements), &after])
 }
 
 /// Returns the script that creates only the inbox, for the `mysql` client.

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use mysql_async::TxOpts;
 use mysql_async::prelude::Queryable;
-use postrider_conformance::samples::{consumer, event, event_with_id, fresh_id, sized_event};
-use postrider_core::{Error, Handled, InboxOptions, Position, Timestamp};
+use postrider_app::{Inbox, Outbox};
+use postrider_conformance::samples::{event, event_with_id, fresh_id, sized_event};
+use postrider_core::{DocumentBatch, DocumentError, DocumentStore, Error, Position, Received};
 use postrider_servers::mysql::Version;
-use postrider_store_mysql::{MySqlInbox, Outbox};
 use serde_json::{Value, json};
 
+use crate::driver::Connector;
 use crate::support::{Account, Fixture, connect};
 
 on_all_servers! {
@@ -20,6 +20,7 @@ on_all_servers! {
     a_writer_appends_whole_calls_and_reads_nothing
     the_inbox_handles_an_event_once
     duplicates_that_wait_for_a_handler_do_not_fail
+    a_large_batch_of_documents_appends_all_its_events_or_none
     a_transaction_that_ignores_its_deadlock_fails
     a_transaction_commits_after_a_lock_timeout_and_ddl
 }
@@ -138,12 +139,12 @@ async fn text_that_the_server_would_change_is_refused_without_strict_mode(versio
 async fn a_writer_appends_whole_calls_and_reads_nothing(version: Version) {
     let fixture = Fixture::quick(version, 1).await;
     let writer = Account::create(&fixture.database, &["writer"]);
-    let mut connection = connect(&writer.url).await;
-    let mut tx = connection.start_transaction(TxOpts::new()).await.unwrap();
+    let mut tx = connect(&writer.url).await;
+    tx.query_drop("BEGIN").await.unwrap();
     let events = [event("a", 1), sized_event("b", 2, 2 << 20), event_with_id(fresh_id(), "a", 3)];
     Outbox::new().append(&mut tx, &events).await.unwrap();
     Outbox::new().append(&mut tx, &events).await.expect_err("the last id repeats");
-    tx.commit().await.unwrap();
+    tx.query_drop("COMMIT").await.unwrap();
     assert_eq!(fixture.read_numbers(&Position::START).await, [1, 2, 3]);
     let refused = writer.open().await.read_advice().await.unwrap_err();
     assert_eq!(refused.code_id(), Some("mysql.rights"));
@@ -153,56 +154,59 @@ async fn a_writer_appends_whole_calls_and_reads_nothing(version: Version) {
 
 async fn the_inbox_handles_an_event_once(version: Version) {
     let fixture = Fixture::quick(version, 1).await;
-    let store = Account::create(&fixture.database, &["inbox"]).open().await;
-    let options = InboxOptions { dedup_window: Duration::ZERO, broker_horizon: Duration::ZERO };
-    let inbox = MySqlInbox::new(store, options).unwrap();
-    let id = fresh_id();
-    let handle = async |name: &str, result: Result<(), Error>| {
-        inbox.handle(&consumer(name), id, |_| Box::pin(async { result })).await.ok()
-    };
-    assert_eq!(handle("c", Err(Error::permanent("the handler fails"))).await, None);
-    assert_eq!(handle("c", Ok(())).await, Some(Handled::Now(())));
-    assert_eq!(handle("c", Ok(())).await, Some(Handled::Before));
-    // This one fails after it has committed, so its event must stay unhandled.
-    let commits_and_fails = "COMMIT; SELECT missing";
-    for (sql, is_ok) in [
-        ("ROLLBACK", false),
-        ("ROLLBACK AND CHAIN", false),
-        (commits_and_fails, false),
-        ("ROLLBACK", false),
-        ("COMMIT", true),
+    let url = Account::create(&fixture.database, &["inbox"]).url;
+    let event = Received::new(fresh_id());
+    for (name, sql, is_handled) in [
+        ("c", "SELECT missing", None),
+        ("c", "DO 0", Some(true)),
+        ("c", "DO 0", Some(false)),
+        ("ends", "ROLLBACK", None),
+        ("ends", "ROLLBACK AND CHAIN", None),
+        // This one fails after it has committed, so its event must stay unhandled.
+        ("ends", "COMMIT; SELECT missing", None),
+        ("ends", "ROLLBACK", None),
+        ("ends", "COMMIT", Some(true)),
+        ("C", "DO 0", Some(true)),
     ] {
-        let name = consumer("ends");
-        let handled = inbox.handle(&name, id, move |tx| {
-            Box::pin(async move {
-                tx.query_drop(sql).await.map_err(|error| Error::permanent(error.to_string()))
-            })
-        });
-        assert_eq!(handled.await.ok(), is_ok.then_some(Handled::Now(())), "{sql}");
+        let inbox = Inbox::new(Connector(url.clone()), name);
+        let handled = inbox.handle_once(&event, async |tx, _| tx.query_drop(sql).await);
+        assert_eq!(handled.await.ok(), is_handled, "{name}: {sql}");
     }
-    assert_eq!(handle("C", Ok(())).await, Some(Handled::Now(())));
-    assert_eq!(inbox.prune(&consumer("c"), Some(Timestamp::from_millis(1)), 9).await.unwrap(), 0);
-    assert_eq!(inbox.prune(&consumer("c"), None, 9).await.unwrap(), 1);
+    let mut connection = connect(&url).await;
+    for (seconds, pruned) in [(3_600, 0), (0, 1)] {
+        let prune = format!("CALL postrider_prune_inbox('c', {seconds}, 9)");
+        assert_eq!(connection.query_first(prune).await.unwrap(), Some(pruned));
+    }
 }
 
 async fn duplicates_that_wait_for_a_handler_do_not_fail(version: Version) {
     let fixture = Fixture::quick(version, 1).await;
-    let inbox = MySqlInbox::new(fixture.store.clone(), InboxOptions::default()).unwrap();
-    let name = consumer("c");
     for _ in 0..3 {
-        let id = fresh_id();
-        let deliver = |_| {
-            inbox.handle(&name, id, |_| {
-                Box::pin(async {
-                    // The duplicates queue up meanwhile, and all go on at the commit.
-                    tokio::time::sleep(Duration::from_millis(300)).await;
-                    Ok::<_, Error>(())
-                })
-            })
+        let event = Received::new(fresh_id());
+        let deliver = async |_| {
+            let inbox = Inbox::new(Connector(fixture.database.url()), "c");
+            let handled = inbox.handle_once(&event, async |_, _| {
+                // The duplicates queue up meanwhile, and all go on at the commit.
+                tokio::time::sleep(Duration::from_millis(300)).await;
+                Ok::<_, Error>(())
+            });
+            handled.await
         };
         let answers = try_join_all((0..6).map(deliver)).await.unwrap();
-        assert_eq!(answers.iter().filter(|answer| **answer == Handled::Now(())).count(), 1);
+        assert_eq!(answers.into_iter().filter(|is_handled| *is_handled).count(), 1);
     }
+}
+
+/// These events need two calls, of which the second fails if its id repeats.
+async fn a_large_batch_of_documents_appends_all_its_events_or_none(version: Version) {
+    let fixture = Fixture::quick(version, 1).await;
+    let store = Account::create(&fixture.database, &["documents"]).open().await;
+    let large = |number| sized_event("a", number, 600 << 10);
+    let events = vec![large(1), large(2), event_with_id(fresh_id(), "a", 3)];
+    let batch = DocumentBatch { partition_key: "a".to_owned(), operations: Vec::new(), events };
+    store.commit(batch.clone()).await.unwrap();
+    assert!(matches!(store.commit(batch).await, Err(DocumentError::Conflict { .. })));
+    assert_eq!(fixture.read_numbers(&Position::START).await, [1, 2, 3]);
 }
 
 async fn a_transaction_that_ignores_its_deadlock_fails(version: Version) {
@@ -239,33 +243,4 @@ async fn a_transaction_commits_after_a_lock_timeout_and_ddl(version: Version) {
     });
     result.await.unwrap();
     assert_eq!(fixture.sql("SELECT n FROM t").trim(), "2");
-}
-
-#[cfg(feature = "sqlx")]
-mod with_sqlx {
-    use postrider_conformance::samples::{later_event, rich_event};
-    use sqlx::Connection;
-
-    use super::*;
-
-    on_all_servers!(every_call_works_in_its_transaction);
-
-    async fn every_call_works_in_its_transaction(version: Version) {
-        let fixture = Fixture::quick(version, 1).await;
-        let mut connection = sqlx::MySqlConnection::connect(&fixture.database.url()).await.unwrap();
-        let mut tx = connection.begin().await.unwrap();
-        let outbox = Outbox::new();
-        let later = later_event(fresh_id(), "a", 2, Timestamp::from_millis(1));
-        let events = [event("a", 1), later, sized_event("b", 3, 2 << 20), rich_event(fresh_id())];
-        let ids = outbox.append(&mut tx, &events).await.unwrap();
-        assert!(!outbox.append(&mut tx, &events).await.unwrap_err().is_retryable());
-        for expected in [true, false] {
-            assert_eq!(outbox.cancel(&mut tx, ids[1]).await.unwrap(), expected);
-            assert_eq!(outbox.first_time(&mut tx, &consumer("c"), ids[0]).await.unwrap(), expected);
-        }
-        tx.commit().await.unwrap();
-        let read = fixture.read_after(&Position::START).await;
-        assert_eq!(read.len(), 3);
-        assert_eq!(read[2].event(), Some(&events[3].clone().identified(fresh_id)));
-    }
 }

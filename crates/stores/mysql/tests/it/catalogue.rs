@@ -1,7 +1,5 @@
 //! A new installation and an upgrade from each release have the same tables, indexes, triggers,
-//! procedures and rights, apart from the unused procedures that a release leaves.
-//!
-//! On MySQL, the upgrade from version 2 includes the manual's step that replaces every procedure.
+//! procedures and rights.
 
 use std::collections::BTreeSet;
 
@@ -18,15 +16,6 @@ use crate::support::{Account, connect, install_version_1, install_version_2};
 on_all_servers! {
     an_upgrade_from_each_released_script_gives_the_catalogue_of_a_new_installation
 }
-
-/// An upgrade leaves these procedures, because a running call may still need them.
-const LEFT_FROM_RELEASES: [&str; 5] = [
-    "postrider_insert",
-    "postrider_undo",
-    "postrider_delete_inserted",
-    "postrider_append_single",
-    "postrider_insert_usual_drafts",
-];
 
 /// Each query returns an object's name, and one fact about the object.
 const QUERIES: [&str; 9] = [
@@ -79,14 +68,11 @@ fn print_script(from: u16) -> String {
 }
 
 /// Gives each role to an account, upgrades the database, and returns its catalogue.
-async fn upgrade(database: &Database, from: u16) -> Catalogue {
+async fn upgrade(database: &Database) -> Catalogue {
     for role in ["writer", "inbox", "documents", "relay"] {
         Account::create(database, &[role]);
     }
     MySqlStore::open(MySqlConfig::new(database.url())).await.unwrap();
-    if from == 2 && !database.version().is_mariadb() {
-        database.sql(&print_script(1)).unwrap();
-    }
     // The manual asks for this call, because the role has gained two procedures since version 1.
     database.sql("CALL postrider_grant('inbox', CONCAT(DATABASE(), '_inbox'), '%')").unwrap();
     let mut connection = connect(&database.url()).await;
@@ -95,7 +81,6 @@ async fn upgrade(database: &Database, from: u16) -> Catalogue {
         let rows: Vec<(String, String)> = connection.query(query).await.expect(query);
         catalogue.extend(rows.into_iter().map(|(name, fact)| (name, normalise(&fact))));
     }
-    catalogue.retain(|(name, _)| !LEFT_FROM_RELEASES.contains(&name.as_str()));
     catalogue
 }
 
@@ -103,10 +88,10 @@ async fn assert_same_as_new(version: Version, released: &[Database]) {
     let new = shared(version).unwrap();
     let config = MySqlConfig::new(new.url());
     MySqlStore::open(config.clone()).await.unwrap();
-    let expected = upgrade(&new, 0).await;
+    let expected = upgrade(&new).await;
     let mut differences = Vec::new();
     for (from, database) in (1..).zip(released) {
-        let found = upgrade(database, from).await;
+        let found = upgrade(database).await;
         differences
             .extend(expected.difference(&found).map(|fact| format!("{from} lacks {fact:?}")));
         differences.extend(found.difference(&expected).map(|fact| format!("{from} has {fact:?}")));
@@ -132,16 +117,17 @@ async fn an_upgrade_from_each_released_script_gives_the_catalogue_of_a_new_insta
 #[ignore = "needs: mysql"]
 async fn the_printed_scripts_give_the_catalogue_of_a_new_installation() {
     let server = launch(Version::V9);
-    let databases = [(); 3].map(|()| server.create_database().unwrap());
+    let databases = [(); 4].map(|()| server.create_database().unwrap());
     install_version_1(&databases[0]);
     install_version_2(&databases[1].url()).await;
-    databases[2].sql(&MySqlKind.format_inbox_script(&read_section()).unwrap()).unwrap();
-    for (from, database) in [1, 2, 0].into_iter().zip(&databases) {
+    install_version_2(&databases[2].url()).await;
+    databases[2].sql("UPDATE postrider_state SET version = 3").unwrap();
+    databases[3].sql(&MySqlKind.format_inbox_script(&read_section()).unwrap()).unwrap();
+    for (from, database) in [1, 2, 3, 0].into_iter().zip(&databases) {
         let script = print_script(from);
         database.sql(&script).unwrap();
         let store = MySqlStore::open(MySqlConfig::new(database.url())).await.unwrap();
-        let is_note = |text: &String| from == 2 && text.starts_with("kept the slower");
-        assert!(store.repairs().iter().all(is_note), "{:?}", store.repairs());
+        assert!(store.repairs().is_empty(), "{:?}", store.repairs());
         // Each script can run again, here in its form for drivers.
         let mut connection = connect(&database.url()).await;
         let plain = MySqlKind.rewrite_for_drivers(&script).unwrap();
@@ -156,7 +142,7 @@ async fn the_printed_scripts_give_the_catalogue_of_a_new_installation() {
 #[tokio::test]
 #[ignore = "needs: mysql"]
 async fn an_upgrade_from_each_released_dump_gives_the_catalogue_of_a_new_installation() {
-    let released = ["b25f9ff", "4f29d04", "7d17aac"].map(|release| {
+    let released = ["b25f9ff", "4f29d04", "7d17aac", "bf56379"].map(|release| {
         let database = shared(Version::MariaDb).unwrap();
         database.restore(dumps::read(release, "mysql.dump").as_bytes()).unwrap();
         database

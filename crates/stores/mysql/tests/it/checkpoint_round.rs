@@ -17,7 +17,7 @@ async fn plan_moves(fixture: &Fixture) -> Vec<Advance> {
     let first = entries[0].position();
     fixture.store.advance(&lease, &consumer("sink"), first, tally).await.expect("moved");
     let positions = entries.iter().map(|entry| entry.position().clone());
-    positions.map(|to| Advance { lease: Arc::clone(&lease), to, tally, filtered: 0 }).collect()
+    positions.map(|to| Advance { lease: Arc::clone(&lease), to, tally }).collect()
 }
 
 #[tokio::test]

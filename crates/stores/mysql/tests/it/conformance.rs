@@ -6,37 +6,33 @@ use std::time::Duration;
 use async_trait::async_trait;
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
+use postrider_app::{Inbox, Outbox};
 use postrider_conformance::source::FeedHarness;
 use postrider_conformance::store::inbox::{Delivery, HandlerError};
 use postrider_conformance::store::{
     PositionTime, PruneUnit, StoreFeatures, StoreHarness, Support, WriterConcurrency,
 };
-use postrider_core::{
-    ConsumerName, EventId, Handled, InboxOptions, NewEvent, OnDuplicate, Result, Timestamp,
-};
+use postrider_core::{EventId, Handled, NewEvent, OnDuplicate, Received, Result};
 use postrider_servers::mysql::Version;
-use postrider_store_mysql::{MySqlInbox, MySqlStore, Outbox, mysql_error};
+use postrider_store_mysql::{MySqlStore, mysql_error};
 
+use crate::driver::Connector;
 use crate::support::{Account, Fixture, connect};
 
 const SERVERS: [Version; 5] =
     [Version::V9, Version::MariaDb, Version::V8, Version::V84, Version::MariaDb11];
 
-/// The second store is the application's, which needs other privileges for its inbox.
-struct Harness<const SERVER: usize>(Fixture, MySqlStore);
+struct Harness<const SERVER: usize>(Fixture);
 
 #[async_trait]
 impl<const SERVER: usize> StoreHarness for Harness<SERVER> {
     type Store = MySqlStore;
     type Transaction = Conn;
-    const REQUIRES_OPTIONAL: bool = true;
-    const MOVES_CHECKPOINTS_TOGETHER: bool = true;
 
     async fn fresh(partitions: u32) -> Self {
         let mut fixture = Fixture::quick(SERVERS[SERVER], partitions).await;
-        let application = fixture.store;
         fixture.store = Account::create(&fixture.database, &["relay", "documents"]).open().await;
-        Self(fixture, application)
+        Self(fixture)
     }
 
     fn store(&self) -> Arc<MySqlStore> {
@@ -68,7 +64,7 @@ impl<const SERVER: usize> StoreHarness for Harness<SERVER> {
         tx: &mut Conn,
         events: &[NewEvent],
     ) -> Result<Vec<EventId>> {
-        Outbox::new().append_with(tx, events, OnDuplicate::Ignore).await
+        Outbox::new().on_duplicate(OnDuplicate::Ignore).append(tx, events).await
     }
 
     async fn cancel(&self, tx: &mut Conn, id: EventId) -> Result<bool> {
@@ -76,27 +72,24 @@ impl<const SERVER: usize> StoreHarness for Harness<SERVER> {
     }
 
     async fn handle_delivery(&self, delivery: Delivery) -> Result<Handled<u64>, HandlerError> {
-        let inbox = MySqlInbox::new(self.1.clone(), InboxOptions::default())?;
-        let handled = inbox.handle(&delivery.consumer, delivery.id, move |tx| {
-            Box::pin(async move {
-                Outbox::new().append(tx, &[delivery.effect]).await?;
-                delivery.outcome
-            })
+        let Delivery { consumer, id, effect, outcome, .. } = delivery;
+        let inbox = Inbox::new(Connector(self.0.database.url()), consumer.as_str());
+        let event = Received::new(id);
+        let effects = [effect];
+        let result = outcome.as_ref().map(drop).map_err(ToString::to_string);
+        let handled = inbox.handle_once(&event, async move |tx, _| {
+            Outbox::new().append(tx, &effects).await?;
+            result.map_err(HandlerError::from)
         });
-        handled.await
+        match handled.await {
+            Ok(true) => outcome.map(Handled::Now),
+            Ok(false) => Ok(Handled::Before),
+            Err(error) => outcome.and(Err(error.into())),
+        }
     }
 
     async fn note_delivery(&self, tx: &mut Conn, delivery: Delivery) -> Result<bool> {
-        Outbox::new().first_time(tx, &delivery.consumer, delivery.id).await
-    }
-
-    async fn prune_inbox(
-        &self,
-        options: InboxOptions,
-        consumer: &ConsumerName,
-        oldest: Option<Timestamp>,
-    ) -> Result<u64> {
-        MySqlInbox::new(self.1.clone(), options)?.prune(consumer, oldest, 10).await
+        Outbox::new().first_time(tx, delivery.consumer.as_str(), delivery.id).await
     }
 
     async fn write_row(&self, tx: &mut Conn, id: &str, value: &str) {
@@ -129,26 +122,35 @@ async fn a_heartbeat_brings_the_news() {
     postrider_conformance::store::check_news::<Harness<0>>().await;
 }
 
-postrider_conformance::store_suite!(Harness<0>);
+macro_rules! store_suite {
+    ($(#[$mark:meta])* $harness:ty) => {
+        postrider_conformance::store_suite! {
+            $(#[$mark])* $harness,
+            an_id_outlives_every_redelivery = "postrider-app forgets ids by their age alone"
+        }
+    };
+}
+
+store_suite!(Harness<0>);
 postrider_conformance::source_suite!(FeedHarness<Harness<0>>);
 
 mod mariadb {
     use super::*;
-    postrider_conformance::store_suite! { #[ignore = "matrix"] Harness<1> }
+    store_suite! { #[ignore = "matrix"] Harness<1> }
     postrider_conformance::source_suite! { #[ignore = "matrix"] FeedHarness<Harness<1>> }
 }
 
 mod on_8 {
     use super::*;
-    postrider_conformance::store_suite! { #[ignore = "matrix"] Harness<2> }
+    store_suite! { #[ignore = "matrix"] Harness<2> }
 }
 
 mod on_8_4 {
     use super::*;
-    postrider_conformance::store_suite! { #[ignore = "matrix"] Harness<3> }
+    store_suite! { #[ignore = "matrix"] Harness<3> }
 }
 
 mod mariadb_11 {
     use super::*;
-    postrider_conformance::store_suite! { #[ignore = "matrix, needs: mariadb11"] Harness<4> }
+    store_suite! { #[ignore = "matrix, needs: mariadb11"] Harness<4> }
 }

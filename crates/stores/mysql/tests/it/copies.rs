@@ -2,8 +2,8 @@
 
 use postrider_conformance::samples::{WHOLE, consumer, event, fresh_id, later_event};
 use postrider_core::{
-    Checkpoints, DeadLetterState, DeadLetters, ErrorKind, Feed, HeldLease, LaterEvents, Leases,
-    NewDeadLetter, Position, Renewal, Tally, Timestamp,
+    AttemptLog, Checkpoints, DeadLetterState, DeadLetters, ErrorKind, Feed, HeldLease, LaterEvents,
+    Leases, NewDeadLetter, Position, Renewal, Tally, Timestamp,
 };
 use postrider_servers::mysql::{Database, Options, Version, shared};
 use postrider_store_mysql::{MySqlConfig, MySqlStore, SchemaOnOpen};
@@ -69,12 +69,21 @@ async fn a_restore_that_loses_only_a_dead_letter_ends_the_lease(version: Version
     let position = entry.position().clone();
     let dump = fixture.database.dump(&[]).unwrap();
     let state = DeadLetterState::Parked;
-    let letter = NewDeadLetter { entry, state, reason: "refused".to_owned(), attempts: 1 };
+    let letter = NewDeadLetter {
+        entry,
+        state,
+        reason: "refused".to_owned(),
+        attempts: 1,
+        log: AttemptLog::default(),
+    };
     store.park(&lease, &consumer("c"), &[letter]).await.unwrap();
     fixture.database.restore(&dump).unwrap();
     let passed = store.advance(&lease, &consumer("c"), &position, Tally::default()).await;
     assert_eq!(passed.unwrap_err().kind(), ErrorKind::Fenced);
-    assert_eq!(store.renew(&[&lease], TTL).await.unwrap(), [Renewal::Lost]);
+    assert_eq!(
+        store.heartbeat(lease.group(), &[&lease], TTL).await.unwrap().renewals,
+        [Renewal::Lost]
+    );
     let lease = fixture.acquire().await;
     store.advance(&lease, &consumer("c"), &first, Tally::default()).await.unwrap();
 }

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mysql_async::prelude::Queryable;
+use postrider_app::Outbox;
 use postrider_conformance::samples::{consumer, event, event_with_id, fresh_id, later_event};
 use postrider_core::{
     Checkpoints, Feed, LaterEvents, OnDuplicate, Position, Retention, RetentionPolicy, Tally,
     Timestamp,
 };
 use postrider_servers::mysql::{Version, shared};
-use postrider_store_mysql::Outbox;
 
 use crate::support::{Fixture, only};
 
@@ -83,7 +83,7 @@ async fn an_open_transaction_holds_only_its_own_key(version: Version) {
     let mut open = fixture.begin().await;
     outbox.append(&mut open, &[event("a", 4)]).await.unwrap();
     // Each of these would lock a gap if it were done in the obvious way.
-    outbox.append_with(&mut open, &first, OnDuplicate::Ignore).await.unwrap();
+    Outbox::new().on_duplicate(OnDuplicate::Ignore).append(&mut open, &first).await.unwrap();
     outbox.append(&mut open, &first).await.unwrap_err();
     assert!(!outbox.cancel(&mut open, fresh_id()).await.unwrap());
 
@@ -161,7 +161,7 @@ async fn rows_newer_than_the_snapshot_fail_no_call(version: Version) {
     fixture.append(&events).await;
     fixture.sql(&format!("BEGIN; CALL postrider_first_time('c', '{id}'); COMMIT"));
 
-    outbox.append_with(&mut old, &events, OnDuplicate::Ignore).await.unwrap();
+    Outbox::new().on_duplicate(OnDuplicate::Ignore).append(&mut old, &events).await.unwrap();
     assert!(outbox.cancel(&mut old, id).await.unwrap());
-    assert!(!outbox.first_time(&mut old, &consumer("c"), id).await.unwrap());
+    assert!(!outbox.first_time(&mut old, "c", id).await.unwrap());
 }

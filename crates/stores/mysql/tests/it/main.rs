@@ -29,6 +29,7 @@ mod catalogue;
 mod checkpoint_round;
 mod conformance;
 mod copies;
+mod driver;
 #[cfg(feature = "kind")]
 mod fleet;
 mod locks;

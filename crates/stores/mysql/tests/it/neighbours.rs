@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mysql_async::prelude::Queryable;
+use postrider_app::Outbox;
 use postrider_conformance::samples::{consumer, event, sized_event};
 use postrider_core::limits::MAX_PAYLOAD_BYTES;
 use postrider_core::{
-    Checkpoints, DeadLetterFilter, DeadLetterState, DeadLetters, Feed, NewDeadLetter, Position,
-    Retention, RetentionPolicy, Tally,
+    AttemptLog, Checkpoints, DeadLetterFilter, DeadLetterState, DeadLetters, Feed, NewDeadLetter,
+    Position, Retention, RetentionPolicy, Tally,
 };
 use postrider_servers::mysql::{Options, Version, shared};
-use postrider_store_mysql::{MySqlConfig, Outbox, schema_sql};
+use postrider_store_mysql::{MySqlConfig, schema_sql};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
@@ -189,7 +190,13 @@ async fn an_event_that_fills_a_packet_can_be_parked(version: Version) {
     ));
     let entries = fixture.read_after(&Position::START).await;
     let state = DeadLetterState::Parked;
-    let to_letter = |entry| NewDeadLetter { entry, state, reason: "big".to_owned(), attempts: 1 };
+    let to_letter = |entry| NewDeadLetter {
+        entry,
+        state,
+        reason: "big".to_owned(),
+        attempts: 1,
+        log: AttemptLog::default(),
+    };
     let letters = Vec::from_iter(entries.iter().cloned().map(to_letter));
     fixture.store.park(&fixture.acquire().await, &consumer("c"), &letters).await.unwrap();
     let parked = fixture.store.list(&DeadLetterFilter::default(), None, 9).await.unwrap();

@@ -62,7 +62,7 @@ async fn an_administrator_commits_nothing_on_a_demoted_primary(version: Version)
     let mut operator = connect(&fixture.database.url()).await;
     for number in 0..7 {
         // This also opens the connection, whose login would otherwise be refused.
-        store.renew(&[&lease], TTL).await.ok();
+        store.heartbeat(lease.group(), &[&lease], TTL).await.ok();
         store.leases(&group).await.unwrap();
         let before = fixture.sql(checksums);
         operator.query_drop("FLUSH TABLES WITH READ LOCK").await.unwrap();
@@ -88,7 +88,7 @@ async fn a_limit_on_connections_names_the_setting(version: Version) {
     for (count, is_named) in [(0, false), (20, false), (8, true)] {
         limit(count);
         let advice = account.open().await.read_advice().await.unwrap().weaker;
-        let names = advice.iter().any(|notice| notice.text.contains("setting `connections`"));
+        let names = advice.iter().any(|notice| notice.contains("setting `connections`"));
         assert_eq!(names, is_named, "{count}");
     }
     let _first = account.open().await;

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, OptsBuilder};
+use postrider_app::Outbox;
 use postrider_conformance::samples::{WHOLE, group, number, relay};
 use postrider_core::{Acquired, Entry, Feed, HeldLease, Leases, NewEvent, PartitionId, Position};
 use postrider_servers::mysql::{Database, Session, Version, shared};
 use postrider_servers::wait::{DEADLINE, Wait};
-use postrider_store_mysql::{MySqlConfig, MySqlStore, Outbox, SchemaOnOpen, schema_sql};
+use postrider_store_mysql::{MySqlConfig, MySqlStore, SchemaOnOpen, schema_sql};
 
 pub(crate) const TTL: Duration = Duration::from_secs(600);
 
@@ -50,18 +51,9 @@ pub(crate) fn install_version_1(database: &Database) {
     database.sql(&decompress(include_bytes!("../data/version_1.sql.gz"))).unwrap();
 }
 
-/// Returns the script of the release 4f29d04, which the Django app keeps as its first migration.
-pub(crate) fn read_version_2() -> String {
-    decompress(include_bytes!(
-        "../../../../../clients/python/src/postrider/django/migrations/0001_mysql.sql.gz"
-    ))
-}
-
+/// Runs the script of the release 4f29d04.
 pub(crate) async fn install_version_2(url: &str) {
-    run_statements(url, &read_version_2()).await;
-}
-
-pub(crate) async fn run_statements(url: &str, script: &str) {
+    let script = decompress(include_bytes!("../data/version_2.sql.gz"));
     let mut installer = connect(url).await;
     for statement in script.split("#--> statement-breakpoint") {
         installer.query_drop(statement).await.unwrap();

@@ -1,15 +1,12 @@
 //! Upgrades, and the repair of procedures whose creator has lost its privileges.
 
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::SeqCst;
-
-use futures_util::future::join_all;
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
+use postrider_app::Outbox;
 use postrider_conformance::samples::event;
 use postrider_core::Position;
 use postrider_servers::mysql::{Database, Version, shared};
-use postrider_store_mysql::{MySqlConfig, MySqlStore, Outbox};
+use postrider_store_mysql::{MySqlConfig, MySqlStore};
 
 use crate::support::{
     Account, Fixture, connect, install_version_1, install_version_2, is_waiting_for_a_table,
@@ -18,11 +15,9 @@ use crate::support::{
 
 on_all_servers! {
     an_upgrade_keeps_events_and_grants_and_waits_for_an_administrator
-    the_owner_upgrades_version_2_and_a_batch_may_then_have_extra_members
-    an_upgrade_fails_no_append_and_ends_the_deadlock_with_a_dump
-    an_upgrade_succeeds_while_another_session_sends_an_emoji
-    a_later_init_finishes_what_an_earlier_one_has_left
-    old_and_new_writers_exclude_each_other
+    an_upgrade_of_version_2_ends_the_deadlock_with_a_dump
+    init_reports_old_procedures_of_version_3_and_disturbs_no_append
+    old_procedures_are_noticed_under_a_recorded_version_4
     the_check_fails_when_appends_do_and_init_repairs_them
     a_grant_creates_no_account
 }
@@ -52,7 +47,7 @@ async fn init(url: &str) -> String {
 
 async fn append_as(connection: &mut Conn, numbers: [u64; 2]) -> postrider_core::Result<()> {
     connection.query_drop("BEGIN").await.unwrap();
-    let result = Outbox::new().append(connection, &numbers.map(|n| event("a", n))).await;
+    let result = Outbox::new().append(&mut *connection, &numbers.map(|n| event("a", n))).await;
     connection.query_drop("COMMIT").await.unwrap();
     result.map(drop)
 }
@@ -80,30 +75,6 @@ async fn an_upgrade_keeps_events_and_grants_and_waits_for_an_administrator(versi
     append_as(&mut writer, [5, 6]).await.unwrap();
     assert_eq!(fixture.read_numbers(&Position::START).await, [1, 2, 3, 4, 5, 6]);
     connect(&relay.url).await.query_drop("DELETE FROM postrider_keys").await.unwrap();
-}
-
-async fn the_owner_upgrades_version_2_and_a_batch_may_then_have_extra_members(version: Version) {
-    let database = shared(version).unwrap();
-    let (_, owner) = create_owner(&database);
-    install_version_2(&owner).await;
-    let mut writer = connect(&Account::create(&database, &["writer"]).url).await;
-    let event = r#"{"key":"k","topic":"t","type":"T","base64":"","created_at":1,"note":2}"#;
-    let mut append = async |events: String| {
-        writer.query_drop("BEGIN").await.unwrap();
-        let result = writer.exec_drop("CALL postrider_append_many(?, 'fail')", (events,)).await;
-        writer.query_drop("COMMIT").await.unwrap();
-        result
-    };
-    append(format!("[{event}]")).await.unwrap_err();
-    let relay = Account::create(&database, &["relay"]);
-    let [first, again] = if version.is_mariadb() { ["upgraded", ""] } else { ["kept", "kept"] };
-    for (url, repair) in [(&relay.url, "left"), (&owner, first), (&owner, again)] {
-        assert_eq!(init(url).await.split(' ').next(), Some(repair));
-    }
-    append(format!("[{event}]")).await.unwrap();
-    append(format!("[{event},{event}]")).await.unwrap();
-    let count = "SELECT COUNT(*) FROM postrider_outbox";
-    assert_eq!(connect(&owner).await.query_first(count).await.unwrap(), Some(3));
 }
 
 const APPEND: &str = "CALL postrider_append_json(CONNECTION_ID(), 't', 'T', '1')";
@@ -136,94 +107,47 @@ async fn deadlocks_with_a_dump(database: &Database) -> bool {
     locked.and(appended).is_err()
 }
 
-async fn an_upgrade_fails_no_append_and_ends_the_deadlock_with_a_dump(version: Version) {
+async fn an_upgrade_of_version_2_ends_the_deadlock_with_a_dump(version: Version) {
     let database = shared(version).unwrap();
     let (_, owner) = create_owner(&database);
     install_version_2(&owner).await;
     assert!(deadlocks_with_a_dump(&database).await);
-    let writer = Account::create(&database, &["writer"]);
-    let is_done = AtomicBool::new(false);
-    let write = async |_| {
-        let mut connection = connect(&writer.url).await;
-        while !is_done.load(SeqCst) {
-            for statement in ["BEGIN", APPEND, "COMMIT"] {
-                connection.query_drop(statement).await.unwrap();
-            }
-        }
-    };
-    let upgrade = async {
-        // A gap lasts only milliseconds, so one upgrade could miss it.
-        for _ in 0..5 {
-            database.sql("UPDATE postrider_state SET version = 2").unwrap();
-            assert!(!init(&owner).await.starts_with("left"));
-        }
-        is_done.store(true, SeqCst);
-    };
-    tokio::join!(join_all((0..4).map(write)), upgrade);
-    assert!(!deadlocks_with_a_dump(&database).await);
-}
-
-async fn an_upgrade_succeeds_while_another_session_sends_an_emoji(version: Version) {
-    let database = shared(version).unwrap();
-    let (_, owner) = create_owner(&database);
-    install_version_2(&owner).await;
-    let mut holder = connect(&owner).await;
-    let mut sender = connect(&owner).await;
-    holder.query_drop("DO GET_LOCK(DATABASE(), 0)").await.unwrap();
-    let upgrade = async {
-        wait_for_sessions(&database, 1, |session| session.state == "User lock").await;
-        init(&owner).await;
-        holder.query_drop("DO RELEASE_LOCK(DATABASE())").await.unwrap();
-    };
-    tokio::join!(sender.query_drop("DO GET_LOCK(DATABASE(), 600), '😀'"), upgrade).0.unwrap();
-    assert!(!deadlocks_with_a_dump(&database).await);
-}
-
-async fn a_later_init_finishes_what_an_earlier_one_has_left(version: Version) {
-    let database = shared(version).unwrap();
-    let (name, owner) = create_owner(&database);
-    install_version_2(&owner).await;
-    // The upgrade of release 0.1.2 recorded this version, and left the appends as they were.
-    database.sql("UPDATE postrider_state SET version = 3").unwrap();
+    let mut writer = connect(&Account::create(&database, &["writer"]).url).await;
     let relay = Account::create(&database, &["relay"]);
-    assert!(init(&relay.url).await.contains("as the account that created the procedures"));
-    let store = relay.open().await;
-    assert_eq!(list_codes(&store).await, ["mysql.old-procedures"]);
-
-    let said = init(&database.url()).await;
-    assert!(!deadlocks_with_a_dump(&database).await);
-    let definers = "SELECT DISTINCT definer FROM information_schema.routines
-        WHERE routine_schema = DATABASE()";
-    assert_eq!(database.sql(definers).unwrap().trim(), format!("{name}@%"));
-    if version.is_mariadb() {
-        assert_eq!(list_codes(&store).await, [""; 0]);
-    } else {
-        assert!(said.starts_with("kept the slower append procedures"), "{said}");
-        let creator = MySqlStore::open(MySqlConfig::new(owner)).await.unwrap();
-        let advice = creator.read_advice().await.unwrap().weaker;
-        assert!(advice[0].text.contains("are safe beside a dump"), "{advice:?}");
-        assert_eq!(list_codes(&store).await, ["mysql.old-procedures"]);
+    for url in [&relay.url, &owner] {
+        assert!(init(url).await.starts_with("left the procedures of version 2"));
     }
+    assert!(init(&database.url()).await.starts_with("replaced the procedures"));
+    assert_eq!(list_codes(&relay.open().await).await, [""; 0]);
+    assert!(!deadlocks_with_a_dump(&database).await);
+    // Version 2 refuses a batch with extra members.
+    let events = r#"[{"key":"k","topic":"t","type":"T","base64":"","created_at":1,"note":2}]"#;
+    writer.query_drop("BEGIN").await.unwrap();
+    writer.exec_drop("CALL postrider_append_many(?, 'fail')", (events,)).await.unwrap();
 }
 
-/// An upgrade leaves `postrider_insert`, which the first version's procedures call.
-async fn old_and_new_writers_exclude_each_other(version: Version) {
+async fn init_reports_old_procedures_of_version_3_and_disturbs_no_append(version: Version) {
     let database = shared(version).unwrap();
-    install_version_1(&database);
-    let fixture = Fixture::open(database).await;
-    let old = "SET @id = NULL;
-        CALL postrider_insert('a', 't', 'T', '', NULL, NULL, @id, NULL, NULL, @row)";
-    let new = "CALL postrider_append_json('a', 't', 'T', '1')";
-    for (first, second) in [(old, new), (new, old)] {
-        let mut open = fixture.begin().await;
-        open.query_drop(first).await.unwrap();
-        let mut other = fixture.begin().await;
-        let waited = other.query_iter(second).await;
-        let waited = async { waited?.drop_result().await }.await;
-        assert!(waited.unwrap_err().to_string().contains("1205"));
-        open.query_drop("COMMIT").await.unwrap();
+    install_version_2(&database.url()).await;
+    database.sql("UPDATE postrider_state SET version = 3").unwrap();
+    // This open transaction would make any replacement of its procedures fail.
+    let mut writer = connect(&Account::create(&database, &["writer"]).url).await;
+    writer.query_drop(format!("BEGIN; {APPEND}")).await.unwrap();
+    let relay = Account::create(&database, &["relay"]);
+    for url in [&relay.url, &database.url()] {
+        assert!(init(url).await.starts_with("left the procedures of version 3"));
     }
-    assert_eq!(fixture.read_after(&Position::START).await.len(), 2);
+    assert_eq!(list_codes(&relay.open().await).await, ["mysql.outdated"]);
+    writer.query_drop(APPEND).await.unwrap();
+}
+
+async fn old_procedures_are_noticed_under_a_recorded_version_4(version: Version) {
+    let database = shared(version).unwrap();
+    install_version_2(&database.url()).await;
+    database.sql("UPDATE postrider_state SET version = 4").unwrap();
+    let fixture = Fixture::open(database).await;
+    assert!(fixture.store.repairs().concat().starts_with("left the procedures"));
+    assert_eq!(list_codes(&fixture.store).await, ["mysql.outdated"]);
 }
 
 async fn the_check_fails_when_appends_do_and_init_repairs_them(version: Version) {

@@ -1,5 +1,4 @@
-//! Every way of appending takes the same locks: the fast paths, the general path, and the
-//! procedures of the release 4f29d04.
+//! Every way of appending takes the same locks: the fast paths and the general path.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -13,12 +12,11 @@ use postrider_servers::mysql::{Version, shared};
 use serde_json::json;
 
 use crate::support::{
-    Fixture, connect, is_locking_a_key, is_waiting_for_a_table, read_version_2, run_statements,
-    wait_for_sessions,
+    Fixture, connect, is_locking_a_key, is_waiting_for_a_table, wait_for_sessions,
 };
 
 on_all_servers! {
-    released_and_current_appends_to_one_key_keep_the_order_of_the_commits
+    all_ways_of_appending_to_one_key_keep_the_order_of_the_commits
     a_due_event_waits_for_every_kind_of_open_append
     no_append_deadlocks_with_the_table_locks_of_a_dump
 }
@@ -41,20 +39,15 @@ fn list_calls(number: u64) -> [String; WAYS] {
 }
 
 /// A writer that took no lock would overtake those that pause between their append and commit.
-async fn released_and_current_appends_to_one_key_keep_the_order_of_the_commits(version: Version) {
+async fn all_ways_of_appending_to_one_key_keep_the_order_of_the_commits(version: Version) {
     let fixture = Fixture::open(shared(version).unwrap()).await;
-    let released = read_version_2()
-        .replace("PROCEDURE IF NOT EXISTS postrider_", "PROCEDURE released_")
-        .replace("CALL postrider_", "CALL released_");
-    run_statements(&fixture.database.url(), &released).await;
     let commits = Mutex::new(Vec::new());
     let write = async |writer: usize| {
-        let prefix = ["postrider", "released"][writer / WAYS];
         let mut tx = connect(&fixture.database.url()).await;
         for number in (writer as u64 * 20..).take(20) {
             let call = &list_calls(number)[writer % WAYS];
             tx.query_drop("BEGIN").await.unwrap();
-            tx.query_drop(format!("CALL {prefix}_{call}")).await.unwrap();
+            tx.query_drop(format!("CALL postrider_{call}")).await.unwrap();
             tokio::time::sleep(Duration::from_millis(number % 3 * 10)).await;
             commits.lock().unwrap().push(number);
             tx.query_drop("COMMIT").await.unwrap();
