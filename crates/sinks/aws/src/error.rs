@@ -96,7 +96,9 @@ impl Failure {
     }
 
     pub(crate) fn from_incomplete_answer() -> Self {
-        Self::Unanswered(Error::transient("the answer lacks the result; check the address"))
+        Self::Unanswered(
+            Error::transient("the answer lacks the result").with_remedy("check the address"),
+        )
     }
 
     fn from_answer(

@@ -65,8 +65,8 @@ impl<C: Settings> Declare for AwsKind<C> {
 
 #[async_trait]
 impl<C: SinkSettings> SinkAdapter for AwsKind<C> {
-    fn profile(&self) -> Option<SinkProfile> {
-        Some(SinkProfile { list_defaults: keep_names, ..self.profile })
+    fn profile(&self) -> SinkProfile {
+        SinkProfile { list_defaults: keep_names, ..self.profile }
     }
 
     fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {

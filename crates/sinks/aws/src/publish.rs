@@ -235,9 +235,8 @@ impl Sink for AwsSink {
     async fn examine(&self) -> Result<Vec<Notice>> {
         let to = self.target.format_checked_address()?;
         let noun = self.target.service.noun;
-        let advise = |code: &'static Code, found: &str| Notice {
-            code: Some(code),
-            text: format!("the {noun} {found}; {}", code.remedy),
+        let advise = |code: &'static Code, found: &str| {
+            code.notice(format!("the {noun} {found}")).with_remedy(code.remedy)
         };
         let login = self.login.get_recent();
         let found = match self.run_request(&login, login.client.is_discarding(&to)).await {

@@ -89,7 +89,10 @@ impl Target {
         let template = Template::parse(stem);
         let target = Self {
             service,
-            name: template.map_err(|error| Error::for_setting(key, error))?,
+            name: template.map_err(|error| {
+                Error::for_setting(key, error.problem())
+                    .with_remedy(error.remedy().unwrap_or_default())
+            })?,
             region: choose_region(key, region, config)?,
             endpoint: choose_endpoint(key, origin, config)?,
             prefix: prefix.to_owned(),

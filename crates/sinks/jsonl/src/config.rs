@@ -23,10 +23,10 @@ pub struct JsonlConfig {
     #[setting(default = "true")]
     pub fsync: bool,
     /// Starts a new file before the current one would exceed this many bytes.
-    #[setting(shape = Size, range = 1..=1 << 50, was = "rotate_bytes")]
+    #[setting(shape = Size, range = 1..=1 << 50)]
     pub rotate_size: Option<u64>,
     /// Starts a new file when the current one reaches this age.
-    #[setting(range = SECOND..=DECADE, was = "rotate_seconds")]
+    #[setting(range = SECOND..=DECADE)]
     pub rotate_age: Option<Duration>,
     /// How many rotated files to keep; by default all.
     #[setting(range = 0..=1_000_000)]

@@ -24,9 +24,9 @@ impl Declare for JsonlKind {
 
 #[async_trait]
 impl SinkAdapter for JsonlKind {
-    fn profile(&self) -> Option<SinkProfile> {
+    fn profile(&self) -> SinkProfile {
         let forms = &[AddressForm::Exactly("-"), AddressForm::File(&[".jsonl", ".ndjson"])];
-        Some(SinkProfile::new("jsonl", "path", forms))
+        SinkProfile::new("jsonl", "path", forms)
     }
 
     /// Routes with the same settings share one sink, so that the process has one writer for a file.

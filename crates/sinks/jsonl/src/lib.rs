@@ -4,7 +4,6 @@
 //! default synced to disk. A confirmed line is never merged with another line.
 
 mod build;
-mod compat;
 mod config;
 mod encode;
 mod error;

@@ -110,10 +110,10 @@ pub struct KafkaConfig {
     /// sent again.
     ///
     /// The default is longer than a typical leader election.
-    #[setting(default = "10s", range = TIMEOUTS, was = "timeout_ms")]
+    #[setting(default = "10s", range = TIMEOUTS)]
     pub timeout: Duration,
     /// How long connecting may take.
-    #[setting(default = "5s", range = TIMEOUTS, was = "connect_timeout_ms")]
+    #[setting(default = "5s", range = TIMEOUTS)]
     pub connect_timeout: Duration,
 }
 

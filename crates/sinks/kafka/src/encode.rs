@@ -109,10 +109,10 @@ pub(crate) fn render_topics(
         match find_topic_problem(topic, notes) {
             // The name is not shown, because a part of it may come from a variable or a file.
             Some(why) => Err(Error::permanent(format!(
-                "the Kafka topic for the event's topic {:?} {why}; change the sink's `topic` \
-                 setting",
+                "the Kafka topic for the event's topic {:?} {why}",
                 record.event.topic().as_str()
-            ))),
+            ))
+            .with_remedy("change the sink's `topic` setting")),
             None => Ok(Arc::clone(last.insert(topic.into()))),
         }
     };

@@ -95,14 +95,15 @@ fn classify_delivery(code: Code, topic: &str, health: (bool, Option<String>)) ->
         // The next call's check of the topic shows whether it stays missing.
         _ if is_missing(code) => return unroutable_error(Unroutable::Retry, topic),
         Code::InvalidTopic => Error::permanent(format!("{topic} is not a valid topic name")),
-        Code::TopicAuthorizationFailed => Error::throttled(format!(
-            "the user may not write to the topic {topic}; grant it Write and Describe"
-        ))
-        .with_code(codes::KAFKA_WRITE_RIGHT),
+        Code::TopicAuthorizationFailed => {
+            Error::throttled(format!("the user may not write to the topic {topic}"))
+                .with_remedy("grant it Write and Describe")
+                .with_code(codes::KAFKA_WRITE_RIGHT)
+        }
         Code::InvalidRecord => Error::permanent(format!(
-            "the broker rejected the record for the topic {topic}: validation failed; see the \
-             broker's log"
+            "the broker rejected the record for the topic {topic}: validation failed"
         ))
+        .with_remedy("see the broker's log")
         .with_code(codes::KAFKA_RECORD),
         // Not permanent, because a wrong clock or a backlog causes this for every event. If other
         // events are confirmed, the relay parks this event after `max_attempts`.
@@ -117,11 +118,14 @@ fn classify_delivery(code: Code, topic: &str, health: (bool, Option<String>)) ->
         ))
         .with_code(codes::KAFKA_RECORD),
         // Brokers give a producer id only to a login that may write to some topic.
-        Code::ClusterAuthorizationFailed => Error::transient(format!(
-            "the user may not write to the topic {topic}; grant it Write and Describe (before \
-             Kafka 2.8, also IdempotentWrite on the cluster)"
-        ))
-        .with_code(codes::KAFKA_WRITE_RIGHT),
+        Code::ClusterAuthorizationFailed => {
+            Error::transient(format!("the user may not write to the topic {topic}"))
+                .with_remedy(
+                    "grant it Write and Describe (before Kafka 2.8, also IdempotentWrite on the \
+                     cluster)",
+                )
+                .with_code(codes::KAFKA_WRITE_RIGHT)
+        }
         Code::NotEnoughReplicas | Code::NotEnoughReplicasAfterAppend | Code::ISRInsufficient => {
             Error::throttled(format!("the topic {topic} has too few in-sync replicas now"))
                 .with_code(codes::KAFKA_IN_SYNC)
@@ -186,9 +190,9 @@ pub(crate) fn create_error(error: &KafkaError) -> Error {
         .with_source(text)
 }
 
-/// Returns an error with the same text, code and evidence, and this kind.
+/// Returns an error with the same text, remedy, code and evidence, and this kind.
 fn change_kind(error: &Error, kind: ErrorKind) -> Error {
-    let changed = Error::new(kind, error.chain()).with_code(error.code());
+    let changed = error.to_notice().to_error(kind);
     error.evidence().cloned().into_iter().fold(changed, Error::with_evidence)
 }
 

@@ -118,14 +118,16 @@ pub(crate) async fn examine_replicas(
 
 fn advise_on_replicas(replicas: usize, min_in_sync: Option<&str>) -> Option<Notice> {
     match (replicas, min_in_sync) {
-        (1, _) => {
-            Some(codes::KAFKA_REPLICAS.notice(
-                "a partition has only one replica; raise the topic's replication factor to 3",
-            ))
-        }
+        (1, _) => Some(
+            codes::KAFKA_REPLICAS
+                .notice("a partition has only one replica")
+                .with_remedy("raise the topic's replication factor to 3"),
+        ),
         // With two replicas, a higher minimum would stop delivery at each restart of a broker.
         (3.., Some("1")) => Some(
-            codes::KAFKA_MIN_IN_SYNC.notice("min.insync.replicas is 1; set min.insync.replicas=2"),
+            codes::KAFKA_MIN_IN_SYNC
+                .notice("min.insync.replicas is 1")
+                .with_remedy("set min.insync.replicas=2"),
         ),
         _ => None,
     }
@@ -152,10 +154,13 @@ pub(crate) async fn examine_compaction(
     let compacted = policies.filter(|(_, policy)| policy.contains("compact"));
     let names = Vec::from_iter(compacted.map(|(topic, _)| topic).take(5)).join(", ");
     (!names.is_empty()).then(|| {
-        codes::KAFKA_COMPACTED.notice(format!(
-            "Kafka: a compacted topic ({names}) can keep an old event after a delayed request; if \
-             the sink writes to one, set `transactions`, or at least `pipelining = false`"
-        ))
+        codes::KAFKA_COMPACTED
+            .notice(format!(
+                "Kafka: a compacted topic ({names}) can keep an old event after a delayed request"
+            ))
+            .with_remedy(
+                "if the sink writes to one, set `transactions`, or at least `pipelining = false`",
+            )
     })
 }
 

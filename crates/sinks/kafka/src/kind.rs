@@ -40,14 +40,9 @@ fn respell(address: &str) -> Result<String, &'static str> {
 
 #[async_trait]
 impl SinkAdapter for KafkaKind {
-    fn profile(&self) -> Option<SinkProfile> {
+    fn profile(&self) -> SinkProfile {
         let profile = SinkProfile::new("kafka", "brokers", &[AddressForm::Scheme(&["kafka"])]);
-        Some(SinkProfile {
-            respell,
-            has_token_in_login: true,
-            list_defaults: keep_names,
-            ..profile
-        })
+        SinkProfile { respell, has_token_in_login: true, list_defaults: keep_names, ..profile }
     }
 
     fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {

@@ -21,6 +21,7 @@ struct Rule {
     names: &'static [&'static str],
     is_safe: fn(&str) -> bool,
     why: &'static str,
+    remedy: Option<&'static str>,
 }
 
 const RULES: &[Rule] = &[
@@ -28,52 +29,61 @@ const RULES: &[Rule] = &[
         names: &["enable.idempotence"],
         is_safe: |value| value.eq_ignore_ascii_case("true"),
         why: "without idempotence, the client's retries can duplicate and reorder events",
+        remedy: None,
     },
     Rule {
         names: &["acks", "request.required.acks"],
         is_safe: |value| value == "all" || value == "-1",
         why: "an event counts as confirmed only when every in-sync replica has it",
+        remedy: None,
     },
     Rule {
         names: &["max.in.flight.requests.per.connection", "max.in.flight"],
         is_safe: |value| parse_number(value).is_some_and(|n| (1..=MAX_IN_FLIGHT).contains(&n)),
-        why: "a broker keeps at most five requests of a producer in order; use 1 to 5",
+        why: "a broker keeps at most five requests of a producer in order",
+        remedy: Some("use 1 to 5"),
     },
     Rule {
         names: &["retries", "message.send.max.retries"],
         is_safe: |value| parse_number(value).is_some_and(|n| n >= 1),
         why: "without retries, events fail at each leader change",
+        remedy: None,
     },
     Rule {
         names: &["retry.backoff.ms", "retry.backoff.max.ms"],
         is_safe: |value| parse_number(value).is_some_and(|n| n >= RETRY_BACKOFF_MS.cast_signed()),
-        why: "a relay that lost its lease could retry after the next relay has sent later events; \
-             use at least 200 (ms)",
+        why: "a relay that lost its lease could retry after the next relay has sent later events",
+        remedy: Some("use at least 200 (ms)"),
     },
     Rule {
         names: &["queuing.strategy"],
         is_safe: |value| value.eq_ignore_ascii_case("fifo"),
         why: "later events would overtake earlier ones",
+        remedy: None,
     },
     Rule {
         names: &["delivery.report.only.error"],
         is_safe: |value| value.eq_ignore_ascii_case("false"),
         why: "the sink would never receive confirmations",
+        remedy: None,
     },
     Rule {
         names: &["partitioner"],
         is_safe: |value| value != "random",
         why: "events of one key would go to different partitions and lose their order",
+        remedy: None,
     },
     Rule {
         names: &["enable.ssl.certificate.verification"],
         is_safe: |value| value.eq_ignore_ascii_case("true"),
-        why: "anybody could impersonate the brokers; set ca_file instead",
+        why: "anybody could impersonate the brokers",
+        remedy: Some("set ca_file instead"),
     },
     Rule {
         names: &["ssl.endpoint.identification.algorithm"],
         is_safe: |value| value == "https",
-        why: "anybody with a certificate could impersonate the brokers; set ca_file instead",
+        why: "anybody with a certificate could impersonate the brokers",
+        remedy: Some("set ca_file instead"),
     },
 ];
 
@@ -136,7 +146,8 @@ fn check_one(name: &str, value: &str, timeout_ms: u64) -> Result<()> {
     if let Some(rule) = RULES.iter().find(|rule| rule.names.contains(&plain))
         && !(rule.is_safe)(value)
     {
-        return Err(override_error(name, &format!("has an unsafe value: {}", rule.why)));
+        let error = override_error(name, &format!("has an unsafe value: {}", rule.why));
+        return Err(error.with_remedy(rule.remedy.unwrap_or_default()));
     }
     if let Some((_, own)) = OWN.iter().find(|(foreign, _)| *foreign == plain) {
         let remedy = format!("set {own} on the sink instead");

@@ -80,11 +80,13 @@ impl Kafka {
         config: &KafkaConfig,
         replace: impl FnOnce(&mut Arc<Login>),
     ) -> Result<Self> {
-        let refused = |error: String| Error::for_setting("topic", error);
-        let topic = Template::parse(&config.topic).map_err(|error| refused(error.to_string()))?;
+        let refused = |why: &str| Error::for_setting("topic", why);
+        let template_error =
+            |error: Error| refused(error.problem()).with_remedy(error.remedy().unwrap_or_default());
+        let topic = Template::parse(&config.topic).map_err(template_error)?;
         let notes_topic = config.transactions_topic.clone();
         if let Some(why) = topic.constant().and_then(|it| find_topic_problem(it, &notes_topic)) {
-            return Err(refused(why));
+            return Err(refused(&why));
         }
         let mut login = Arc::new(Login::new(config)?);
         replace(&mut login);

@@ -59,10 +59,10 @@ pub struct NatsConfig {
     #[setting(flatten)]
     pub message: MessageConfig,
     /// How long to wait for an acknowledgement before the event is sent again.
-    #[setting(default = "5s", range = TIMEOUTS, was = "timeout_ms")]
+    #[setting(default = "5s", range = TIMEOUTS)]
     pub timeout: Duration,
     /// How long connecting may take.
-    #[setting(default = "5s", range = TIMEOUTS, was = "connect_timeout_ms")]
+    #[setting(default = "5s", range = TIMEOUTS)]
     pub connect_timeout: Duration,
     /// The relay's retry policy. The sink warns if retries can last longer than the stream's
     /// `duplicate_window`.

@@ -77,9 +77,8 @@ pub(crate) fn add_batch_headers(events: &mut [EncodedEvent], batch: Uuid) {
 /// could pass for an acknowledgement. The server's own subjects start with `$`, which is escaped.
 pub(crate) fn check_subject(subject: &str) -> Result<()> {
     if ["_INBOX.", "_R_.", "_GR_."].iter().any(|prefix| subject.starts_with(prefix)) {
-        return Err(Error::permanent(format!(
-            "the subject {subject} is reserved for replies; add a prefix to the sink's `subject`"
-        )));
+        return Err(Error::permanent(format!("the subject {subject} is reserved for replies"))
+            .with_remedy("add a prefix to the sink's `subject`"));
     }
     Ok(())
 }

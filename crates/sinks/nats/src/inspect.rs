@@ -59,10 +59,14 @@ fn describe_domain(connection: &Connection) -> String {
 /// stream is in another domain that is unreachable.
 pub(crate) fn warn_of_domain(connection: &Connection) -> Option<Notice> {
     let (None, Some(own)) = (&connection.domain, &connection.server_domain) else { return None };
-    Some(codes::NATS_DOMAIN.notice(format!(
-        "NATS: unroutable = \"park\" asks only the JetStream domain {own}, so an outage of another \
-         domain parks events; set `domain` to that of the streams"
-    )))
+    Some(
+        codes::NATS_DOMAIN
+            .notice(format!(
+                "NATS: unroutable = \"park\" asks only the JetStream domain {own}, so an outage of \
+                 another domain parks events"
+            ))
+            .with_remedy("set `domain` to that of the streams"),
+    )
 }
 
 /// Checks that JetStream answers.
@@ -103,10 +107,14 @@ pub(crate) fn advise_on_stream(
 ) -> Vec<Notice> {
     let mut advice = Vec::new();
     if config.retention == "interest" && consumers == 0 {
-        advice.push(codes::NATS_RETENTION.notice(
-            "the stream has interest retention and no consumer, so it discards events after \
-             confirming them; create the consumers first, or set retention = limits",
-        ));
+        advice.push(
+            codes::NATS_RETENTION
+                .notice(
+                    "the stream has interest retention and no consumer, so it discards events \
+                     after confirming them",
+                )
+                .with_remedy("create the consumers first, or set retention = limits"),
+        );
     }
     let limits = [
         ("max_msgs", config.max_msgs),
@@ -121,31 +129,47 @@ pub(crate) fn advise_on_stream(
             "max_msgs_per_subject" => "set discard = new and discard_new_per_subject = true",
             _ => "set discard = new",
         };
-        advice.push(codes::NATS_DISCARD.notice(format!(
-            "{name} is {limit}: above this limit the stream drops events that nobody has read; \
-             {remedy}"
-        )));
+        advice.push(
+            codes::NATS_DISCARD
+                .notice(format!(
+                    "{name} is {limit}: above this limit the stream drops events that nobody has \
+                     read"
+                ))
+                .with_remedy(remedy),
+        );
     }
     if config.storage == "memory" {
-        advice.push(codes::NATS_STORAGE.notice(
-            "the stream uses memory storage, so confirmed events are lost when the server stops; \
-             use file storage",
-        ));
+        advice.push(
+            codes::NATS_STORAGE
+                .notice(
+                    "the stream uses memory storage, so confirmed events are lost when the server \
+                     stops",
+                )
+                .with_remedy("use file storage"),
+        );
     }
     if config.persist_mode == "async" {
-        advice.push(codes::NATS_STORAGE.notice(
-            "persist_mode is async: events are confirmed before they are stored, so a server \
-             crash can lose the latest ones; use the default mode",
-        ));
+        advice.push(
+            codes::NATS_STORAGE
+                .notice(
+                    "persist_mode is async: events are confirmed before they are stored, so a \
+                     server crash can lose the latest ones",
+                )
+                .with_remedy("use the default mode"),
+        );
     }
     let window = Duration::from_nanos(config.duplicate_window_ns);
     if window < retry_time {
-        advice.push(codes::NATS_DUPLICATE_WINDOW.notice(format!(
-            "duplicate_window is {} s, but retries of an event can take {} s, so an event may be \
-             stored twice; make the window longer than the retries and the longest outage",
-            window.as_secs(),
-            retry_time.as_secs()
-        )));
+        advice.push(
+            codes::NATS_DUPLICATE_WINDOW
+                .notice(format!(
+                    "duplicate_window is {} s, but retries of an event can take {} s, so an event \
+                     may be stored twice",
+                    window.as_secs(),
+                    retry_time.as_secs()
+                ))
+                .with_remedy("make the window longer than the retries and the longest outage"),
+        );
     }
     advice
 }
@@ -170,7 +194,8 @@ pub(crate) fn list_warnings(info: &StreamInfo, retry_time: Duration) -> Vec<Noti
     if is_clustered && info.config.num_replicas == 1 {
         advice.push(
             codes::NATS_REPLICAS
-                .notice("num_replicas is 1, so one server holds all events; set num_replicas 3"),
+                .notice("num_replicas is 1, so one server holds all events")
+                .with_remedy("set num_replicas 3"),
         );
     }
     let prefix = format!("NATS: stream {}: ", info.config.name);

@@ -31,9 +31,9 @@ impl Declare for NatsKind {
 
 #[async_trait]
 impl SinkAdapter for NatsKind {
-    fn profile(&self) -> Option<SinkProfile> {
+    fn profile(&self) -> SinkProfile {
         let profile = SinkProfile::new("nats", "servers", &[AddressForm::Scheme(&["nats", "tls"])]);
-        Some(SinkProfile { has_token_in_login: true, list_defaults: keep_names, ..profile })
+        SinkProfile { has_token_in_login: true, list_defaults: keep_names, ..profile }
     }
 
     fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {

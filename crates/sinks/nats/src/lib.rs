@@ -7,7 +7,6 @@ mod announced;
 mod build;
 mod chains;
 pub mod codes;
-mod compat;
 mod config;
 mod connect;
 mod encode;

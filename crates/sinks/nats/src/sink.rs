@@ -131,16 +131,15 @@ impl Nats {
         check_subject(&subject)?;
         if subject.len() > MAX_SUBJECT_BYTES {
             return Err(Error::permanent(format!(
-                "the event's subject has {} bytes, but the limit is {MAX_SUBJECT_BYTES}; remove \
-                 the {{key}} placeholder from the sink's `subject`",
+                "the event's subject has {} bytes, but the limit is {MAX_SUBJECT_BYTES}",
                 subject.len()
-            )));
+            ))
+            .with_remedy("remove the {key} placeholder from the sink's `subject`"));
         }
         // A placeholder for a header can render as nothing. White space is already escaped.
         if subject.is_empty() {
-            return Err(Error::permanent(
-                "the event's subject is empty; add fixed text to the sink's `subject`",
-            ));
+            return Err(Error::permanent("the event's subject is empty")
+                .with_remedy("add fixed text to the sink's `subject`"));
         }
         let composed = self.composer.compose(record)?;
         let expected = self.stream.as_ref().filter(|stream| !stream.takes(&subject));
@@ -291,7 +290,9 @@ impl Nats {
 /// Parses the subject template, and checks that its fixed text is valid in a subject.
 fn parse_subject(text: &str) -> Result<Template> {
     let refused = |why: &str| Error::for_setting("subject", why);
-    let template = Template::parse(text).map_err(|error| refused(&error.to_string()))?;
+    let template = Template::parse(text).map_err(|error| {
+        refused(error.problem()).with_remedy(error.remedy().unwrap_or_default())
+    })?;
     // Check the template with an `x` for each placeholder, whose value is escaped when rendered.
     let fill = |part: &str| match part.split_once('{') {
         Some((fixed, _)) => format!("{fixed}x"),

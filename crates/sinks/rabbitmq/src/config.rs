@@ -134,6 +134,7 @@ pub struct RabbitMqConfig {
     pub message: MessageConfig,
     /// The message's properties, as templates: `type`, `content_type`, `content_encoding`,
     /// `correlation_id`, `reply_to`, `app_id`, `priority` and `expiration`.
+    #[setting(templates)]
     pub properties: BTreeMap<String, Secret>,
     /// Names the attributes of CloudEvents `cloudEvents_…`, which JMS clients can read, instead of
     /// `cloudEvents:…`.
@@ -141,17 +142,17 @@ pub struct RabbitMqConfig {
     /// The server's `max_message_size`, in bytes. Larger events are parked without being sent.
     ///
     /// The default matches RabbitMQ 3.8 to 3.13. The maximum is 512 MiB.
-    #[setting(default = "128MiB", shape = Size, range = 1..=512 * MIB, was = "max_message_bytes")]
+    #[setting(default = "128MiB", shape = Size, range = 1..=512 * MIB)]
     pub max_message_size: usize,
     /// The maximum number of unconfirmed events, over all keys. One channel carries at most a
     /// quarter of this number.
     #[setting(default = "512", range = 1..=MAX_IN_FLIGHT as u64)]
     pub in_flight: usize,
     /// How long to wait for a confirmation before the event is sent again.
-    #[setting(default = "5s", range = TIMEOUTS, was = "timeout_ms")]
+    #[setting(default = "5s", range = TIMEOUTS)]
     pub timeout: Duration,
     /// How long connecting and logging in may take, for each server.
-    #[setting(default = "5s", range = TIMEOUTS, was = "connect_timeout_ms")]
+    #[setting(default = "5s", range = TIMEOUTS)]
     pub connect_timeout: Duration,
 }
 

@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_adapter::{
-    AddressForm, Checklist, CodeGroups, Declare, Difference, Finding, Preview, ScratchSettings,
-    SharedParts, SinkAdapter, SinkProfile, TlsEndpoint, TlsPreamble, keep_names,
-    skip_varying_destination,
+    AddressForm, Checklist, CodeGroups, Declare, Finding, Preview, ScratchSettings, SharedParts,
+    SinkAdapter, SinkProfile, TlsEndpoint, TlsPreamble, keep_names, skip_varying_destination,
 };
 use postrider_core::{Record, Result, Sink};
 use postrider_settings::{Section, Settings, SinkContext, SinkSettings};
@@ -25,17 +24,16 @@ impl Declare for ExchangeKind {
     type Settings = RabbitMqConfig;
     const CODES: CodeGroups =
         &[codes::NETWORK, codes::LOGINS, codes::REMOTE_SINKS, codes::BROKERS, codes::RABBITMQ];
-    const DIFFERENCES: &[Difference] = &[Difference::SYSTEM_ROOTS];
 }
 
 #[async_trait]
 impl SinkAdapter for ExchangeKind {
-    fn profile(&self) -> Option<SinkProfile> {
+    fn profile(&self) -> SinkProfile {
         let forms = &[AddressForm::Scheme(&["amqp", "amqps"])];
-        Some(SinkProfile {
+        SinkProfile {
             list_defaults: |sink| [keep_names(sink), vec![("in_flight", 512_i64.into())]].concat(),
             ..SinkProfile::new("rabbitmq", "servers", forms)
-        })
+        }
     }
 
     /// Sinks share a connection only if all their settings are equal, because one queue that does
@@ -120,15 +118,14 @@ pub struct StreamKind;
 impl Declare for StreamKind {
     type Settings = RabbitMqStreamConfig;
     const CODES: CodeGroups = ExchangeKind::CODES;
-    const DIFFERENCES: &[Difference] = &[Difference::SYSTEM_ROOTS];
 }
 
 #[async_trait]
 impl SinkAdapter for StreamKind {
-    fn profile(&self) -> Option<SinkProfile> {
+    fn profile(&self) -> SinkProfile {
         let forms = &[AddressForm::Scheme(&["rabbitmq-stream"])];
         let profile = SinkProfile::new("rabbitmq", "servers", forms);
-        Some(SinkProfile { list_defaults: keep_names, ..profile })
+        SinkProfile { list_defaults: keep_names, ..profile }
     }
 
     fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {

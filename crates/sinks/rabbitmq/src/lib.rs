@@ -7,7 +7,6 @@ mod batching;
 mod build;
 mod channel_limit;
 pub mod codes;
-mod compat;
 mod config;
 mod connect;
 mod discards;

@@ -109,17 +109,19 @@ impl Login {
 /// Parses one entry of `servers`.
 fn parse_server(text: &str, number: usize, config: &AccessConfig) -> Result<Address> {
     let refused = |why: &str| Error::for_setting("servers", format!("entry {number} {why}"));
-    let (invalid, tls_scheme) = match config.scheme {
+    let (invalid, examples, tls_scheme) = match config.scheme {
         Scheme::Amqp => (
-            "is not a valid address; use amqps://host:5671/vhost or amqp://host:5672/vhost",
+            "is not a valid address",
+            "use amqps://host:5671/vhost or amqp://host:5672/vhost",
             "amqps://",
         ),
         Scheme::Stream => (
-            "is not a valid stream address; use rabbitmq-stream+tls://host:5551/vhost or \
-             rabbitmq-stream://host:5552/vhost",
+            "is not a valid stream address",
+            "use rabbitmq-stream+tls://host:5551/vhost or rabbitmq-stream://host:5552/vhost",
             "rabbitmq-stream+tls://",
         ),
     };
+    let invalid_error = || refused(invalid).with_remedy(examples);
     if text.contains('?') {
         return Err(refused("has query parameters, which are not supported")
             .with_remedy("use the sink's settings instead"));
@@ -128,7 +130,7 @@ fn parse_server(text: &str, number: usize, config: &AccessConfig) -> Result<Addr
         Scheme::Amqp => text.parse().ok(),
         Scheme::Stream => parse_stream_url(text),
     };
-    let url: AMQPUri = url.ok_or_else(|| refused(invalid))?;
+    let url: AMQPUri = url.ok_or_else(invalid_error)?;
     // The library's URL parser turns every IPv6 host into localhost.
     let host = parse_ipv6_host(text).map_or(url.authority.host, str::to_owned);
     let encrypted = url.scheme == AMQPScheme::AMQPS;
@@ -144,7 +146,7 @@ fn parse_server(text: &str, number: usize, config: &AccessConfig) -> Result<Addr
     if url.vhost.is_empty() {
         return Err(refused("has an empty virtual host")
             .with_remedy("remove the final / to use the default virtual host")
-            .with_code(codes::CONFIG_DIFFERENCE));
+            .with_code(codes::CONFIG_VALID));
     }
     if url.vhost.len() > 255 {
         return Err(refused("has a virtual host of more than 255 bytes"));
@@ -160,7 +162,7 @@ fn parse_server(text: &str, number: usize, config: &AccessConfig) -> Result<Addr
         }
     };
     if encrypted && ServerName::try_from(host.as_str()).is_err() {
-        return Err(refused(invalid));
+        return Err(invalid_error());
     }
     Ok(Address { host, port: url.authority.port, is_encrypted: encrypted, vhost: url.vhost, auth })
 }

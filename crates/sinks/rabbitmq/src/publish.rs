@@ -99,7 +99,10 @@ impl RabbitMq {
     /// naming the key.
     pub fn new(config: &RabbitMqConfig) -> Result<Self> {
         let template = |key: &'static str, text: &str| {
-            Template::parse(text).map_err(|error| Error::for_setting(key, error))
+            Template::parse(text).map_err(|error| {
+                Error::for_setting(key, error.problem())
+                    .with_remedy(error.remedy().unwrap_or_default())
+            })
         };
         let exchange = match config.exchange.as_str() {
             "" => None,
@@ -415,9 +418,9 @@ impl RabbitMq {
         // malformed reply address can end the connection.
         if exchange.is_empty() && routing_key.starts_with("amq.rabbitmq.reply-to") {
             return Err(Error::permanent(format!(
-                "the routing key {routing_key} is reserved for direct replies; add a prefix to \
-                 the sink's `routing_key`"
-            )));
+                "the routing key {routing_key} is reserved for direct replies"
+            ))
+            .with_remedy("add a prefix to the sink's `routing_key`"));
         }
         Ok((to_short_string("exchange", &exchange)?, to_short_string("routing key", &routing_key)?))
     }
@@ -505,10 +508,10 @@ mod tests {
     fn a_long_exchange_and_plain_text_blame_their_settings() {
         let blamed = |server: &str, exchange: &str| {
             let config = RabbitMqConfig::new(vec![Secret::new(server)], exchange);
-            RabbitMq::new(&config).expect_err("refused").key()
+            RabbitMq::new(&config).expect_err("refused").key().map(str::to_owned)
         };
-        assert_eq!(blamed("amqp://127.0.0.1", &"e".repeat(256)), Some("exchange"));
-        assert_eq!(blamed("amqp://a.example", "e"), Some("servers"));
+        assert_eq!(blamed("amqp://127.0.0.1", &"e".repeat(256)).as_deref(), Some("exchange"));
+        assert_eq!(blamed("amqp://a.example", "e").as_deref(), Some("servers"));
     }
 
     #[test]

@@ -99,10 +99,11 @@ impl Topology {
                 // From RabbitMQ 4.2.6 on, a passive declaration needs a permission that publishing
                 // does not.
                 Err(error) if !self.declare && error.code() == Some(codes::SINK_RIGHTS) => {
-                    notices.push(codes::RABBITMQ_UNCHECKED.notice(format!(
-                        "{name} was not checked, because the user may not look at it; grant any \
-                         permission on it (configure on RabbitMQ 4.2.6 and 4.3.0)"
-                    )));
+                    let problem =
+                        format!("{name} was not checked, because the user may not look at it");
+                    let remedy =
+                        "grant any permission on it (configure on RabbitMQ 4.2.6 and 4.3.0)";
+                    notices.push(codes::RABBITMQ_UNCHECKED.notice(problem).with_remedy(remedy));
                 }
                 found => found?,
             }

@@ -52,7 +52,7 @@ pub struct RedisConfig {
     /// How long the server remembers an event's id and drops duplicates. `"0s"` turns this off.
     ///
     /// The default covers the relay's usual retries.
-    #[setting(default = "10m", range = 0..=7 * DAY, was = "seen_for_ms")]
+    #[setting(default = "10m", range = 0..=7 * DAY)]
     pub seen_for: Duration,
     /// The user; by default the one in the URL, an Entra token's object id, or `default`. Needs
     /// `password` or a token.
@@ -77,10 +77,10 @@ pub struct RedisConfig {
     pub payload_field: String,
     /// How long to wait for an answer before the event is sent again. The sink adds one second for
     /// each 256 KiB in flight.
-    #[setting(default = "5s", range = TIMEOUTS, was = "timeout_ms")]
+    #[setting(default = "5s", range = TIMEOUTS)]
     pub timeout: Duration,
     /// How long connecting may take.
-    #[setting(default = "5s", range = TIMEOUTS, was = "connect_timeout_ms")]
+    #[setting(default = "5s", range = TIMEOUTS)]
     pub connect_timeout: Duration,
 }
 

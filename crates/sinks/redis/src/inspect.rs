@@ -160,22 +160,26 @@ pub(crate) fn advise_on_replicas(
 ) -> Option<Notice> {
     let Some(online) = role.map(|role| role.replicas.len()) else {
         let text = "the sink cannot ask for the server's replicas, so a failover can lose \
-                    confirmed events; grant the login +role and +wait, or set min_replicas";
-        return (min_replicas == 0).then(|| codes::REDIS_FAILOVER.notice(text));
+                    confirmed events";
+        let remedy = "grant the login +role and +wait, or set min_replicas";
+        return (min_replicas == 0).then(|| codes::REDIS_FAILOVER.notice(text).with_remedy(remedy));
     };
     if min_replicas as usize >= online {
         return None;
     }
     Some(if required == 0 {
-        codes::REDIS_FAILOVER.notice(
-            "the sink does not wait for all replicas, so a failover can lose confirmed events; \
-             grant the login +wait, and leave wait_for_replicas on",
-        )
+        codes::REDIS_FAILOVER
+            .notice(
+                "the sink does not wait for all replicas, so a failover can lose confirmed events",
+            )
+            .with_remedy("grant the login +wait, and leave wait_for_replicas on")
     } else {
-        codes::REDIS_MIN_REPLICAS.notice(format!(
-            "while a replica is down, events are confirmed without it, and a crash of the primary \
-             can then lose them; set min_replicas = {online} to make them wait instead"
-        ))
+        codes::REDIS_MIN_REPLICAS
+            .notice(
+                "while a replica is down, events are confirmed without it, and a crash of the \
+                 primary can then lose them",
+            )
+            .with_remedy(format!("set min_replicas = {online} to make them wait instead"))
     })
 }
 
@@ -193,10 +197,11 @@ pub(crate) async fn advise_on_sentinels(
         Some(_) => return None,
         None => "grant the login +info and +pubsub|channels".to_owned(),
     };
-    Some(codes::REDIS_FAILOVER.notice(format!(
-        "a relay that starts during a failover by Sentinel can lose events; set sentinel_master, \
-         or {other_remedy}"
-    )))
+    Some(
+        codes::REDIS_FAILOVER
+            .notice("a relay that starts during a failover by Sentinel can lose events")
+            .with_remedy(format!("set sentinel_master, or {other_remedy}")),
+    )
 }
 
 /// Returns the error for a server that is a replica.
@@ -244,35 +249,54 @@ impl ServerInfo {
         let policy = self.info.get("maxmemory_policy").map(String::as_str).unwrap_or_default();
         let is_bounded = self.info.get("maxmemory").is_some_and(|bytes| bytes != "0");
         if is_bounded && policy.starts_with("allkeys-") {
-            advice.push(codes::REDIS_EVICTION.notice(format!(
-                "maxmemory-policy is {policy}: when memory is low, the server drops whole \
-                 streams, including unread events; set maxmemory-policy noeviction"
-            )));
+            advice.push(
+                codes::REDIS_EVICTION
+                    .notice(format!(
+                        "maxmemory-policy is {policy}: when memory is low, the server drops whole \
+                         streams, including unread events"
+                    ))
+                    .with_remedy("set maxmemory-policy noeviction"),
+            );
         } else if is_bounded && policy.starts_with("volatile-") && has_seen_keys {
-            advice.push(codes::REDIS_EVICTION.notice(format!(
-                "maxmemory-policy is {policy}: when memory is low, the server forgets event ids, \
-                 so an event may be appended twice; set maxmemory-policy noeviction"
-            )));
+            advice.push(
+                codes::REDIS_EVICTION
+                    .notice(format!(
+                        "maxmemory-policy is {policy}: when memory is low, the server forgets \
+                         event ids, so an event may be appended twice"
+                    ))
+                    .with_remedy("set maxmemory-policy noeviction"),
+            );
         }
         if self.is("aof_enabled", "0") {
-            advice.push(codes::REDIS_PERSISTENCE.notice(
-                "appendonly is off: confirmed events are lost if the server stops before its next \
-                 snapshot; set appendonly yes and appendfsync always",
-            ));
+            advice.push(
+                codes::REDIS_PERSISTENCE
+                    .notice(
+                        "appendonly is off: confirmed events are lost if the server stops before \
+                         its next snapshot",
+                    )
+                    .with_remedy("set appendonly yes and appendfsync always"),
+            );
             return advice;
         }
         if let Some(other) = self.fsync.as_deref().filter(|fsync| *fsync != "always") {
-            advice.push(codes::REDIS_FSYNC.notice(format!(
-                "appendfsync is {other}: if the server's machine crashes, the latest confirmed \
-                 events are lost; set appendfsync always"
-            )));
+            advice.push(
+                codes::REDIS_FSYNC
+                    .notice(format!(
+                        "appendfsync is {other}: if the server's machine crashes, the latest \
+                         confirmed events are lost"
+                    ))
+                    .with_remedy("set appendfsync always"),
+            );
         }
         if self.no_fsync_on_rewrite.as_deref() == Some("yes") {
-            advice.push(codes::REDIS_REWRITE.notice(
-                "no-appendfsync-on-rewrite is yes: the server does not sync during a log rewrite \
-                 or a snapshot, so a machine crash can lose confirmed events; set \
-                 no-appendfsync-on-rewrite no",
-            ));
+            advice.push(
+                codes::REDIS_REWRITE
+                    .notice(
+                        "no-appendfsync-on-rewrite is yes: the server does not sync during a log \
+                         rewrite or a snapshot, so a machine crash can lose confirmed events",
+                    )
+                    .with_remedy("set no-appendfsync-on-rewrite no"),
+            );
         }
         advice
     }

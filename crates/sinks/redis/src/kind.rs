@@ -28,10 +28,10 @@ impl Declare for RedisKind {
 
 #[async_trait]
 impl SinkAdapter for RedisKind {
-    fn profile(&self) -> Option<SinkProfile> {
+    fn profile(&self) -> SinkProfile {
         let profile =
             SinkProfile::new("redis", "url", &[AddressForm::Scheme(&["redis", "rediss"])]);
-        Some(SinkProfile { has_token_in_login: true, list_defaults: keep_names, ..profile })
+        SinkProfile { has_token_in_login: true, list_defaults: keep_names, ..profile }
     }
 
     fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {

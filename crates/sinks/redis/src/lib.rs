@@ -8,7 +8,6 @@ mod build;
 mod bundle;
 mod check;
 pub mod codes;
-mod compat;
 mod config;
 mod connect;
 mod connector;

@@ -67,8 +67,10 @@ impl Redis {
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent) for impossible settings,
     /// naming the key.
     pub fn new(config: &RedisConfig) -> Result<Self> {
-        let stream =
-            Template::parse(&config.stream).map_err(|error| Error::for_setting("stream", error))?;
+        let stream = Template::parse(&config.stream).map_err(|error| {
+            Error::for_setting("stream", error.problem())
+                .with_remedy(error.remedy().unwrap_or_default())
+        })?;
         check_stream(stream.literal_prefix())?;
         Ok(Self {
             config: config.clone(),

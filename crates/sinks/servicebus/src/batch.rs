@@ -126,9 +126,9 @@ fn encode(
 fn too_large_error(what: &str, bytes: usize, limit: usize) -> Error {
     Error::permanent(format!(
         "the {what} has {bytes} bytes, but the queue or topic allows {limit} (including \
-         {METADATA_BYTES} for metadata); send a reference to the data instead, or raise the \
-         maximum message size"
+         {METADATA_BYTES} for metadata)"
     ))
+    .with_remedy("send a reference to the data instead, or raise the maximum message size")
     .with_code(codes::SERVICEBUS_SIZE)
 }
 

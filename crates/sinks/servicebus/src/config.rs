@@ -92,6 +92,7 @@ pub struct ServiceBusConfig {
     pub message: MessageConfig,
     /// The message's properties, as templates: `subject`, `content_type`, `correlation_id`, `to`,
     /// `reply_to` and `reply_to_session_id`.
+    #[setting(templates)]
     pub properties: BTreeMap<String, Secret>,
     /// Names the attributes of CloudEvents `cloudEvents_…`, which JMS clients can read, instead of
     /// `cloudEvents:…`.
@@ -115,10 +116,10 @@ pub struct ServiceBusConfig {
     #[setting(default = "256", range = 1..=2_048)]
     pub in_flight: usize,
     /// How long to wait for a confirmation before the event is sent again.
-    #[setting(default = "15s", range = TIMEOUTS, was = "timeout_ms")]
+    #[setting(default = "15s", range = TIMEOUTS)]
     pub timeout: Duration,
     /// How long connecting may take, until the link is open.
-    #[setting(default = "10s", range = TIMEOUTS, was = "connect_timeout_ms")]
+    #[setting(default = "10s", range = TIMEOUTS)]
     pub connect_timeout: Duration,
     /// The lifetime of the tokens that the sink creates from the key. The sink renews them before
     /// they expire.

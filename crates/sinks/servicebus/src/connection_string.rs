@@ -60,7 +60,7 @@ impl ConnectionString {
                 .with_remedy(format!(
                     "{remedy}, or use the emulator's SharedAccessKey={EMULATOR_KEY}"
                 ))
-                .with_code(codes::CONFIG_DIFFERENCE)),
+                .with_code(codes::CONFIG_PLAIN_TEXT)),
         }
     }
 

@@ -191,8 +191,9 @@ impl MessageEncoder {
             _ if chars <= MAX_KEY_CHARS => Ok(key.to_owned()),
             LongKeys::Refuse => Err(Error::permanent(format!(
                 "the key has {chars} characters, but a Service Bus session id has at most \
-                 {MAX_KEY_CHARS}; use shorter keys, or set long_keys = \"hash\""
-            ))),
+                 {MAX_KEY_CHARS}"
+            ))
+            .with_remedy("use shorter keys, or set long_keys = \"hash\"")),
             LongKeys::Hash => {
                 let digest = Sha256::digest(key.as_bytes());
                 let hex: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();

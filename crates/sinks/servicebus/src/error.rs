@@ -26,7 +26,6 @@
 //! | the token source failed | – | transient, or throttled if the source says so |
 //! | a timeout; a socket, TLS, SASL or AMQP failure | transient, outcome unknown | transient |
 
-use std::error::Error as _;
 use std::fmt;
 use std::io;
 use std::time::Duration;
@@ -72,11 +71,7 @@ pub(crate) fn transient(text: impl fmt::Display) -> Error {
 /// secret may have expired, and delivery resumes once it is replaced.
 pub(crate) fn from_token_error(error: &Error) -> Error {
     let kind = if error.is_retryable() { error.kind() } else { ErrorKind::Transient };
-    let (text, remedy) = match (error.remedy(), error.source()) {
-        (Some(remedy), None) => (error.problem().to_owned(), remedy),
-        _ => (error.chain(), ""),
-    };
-    new_error(kind, format!("no token: {text}")).with_remedy(remedy).with_code(error.code())
+    error.to_notice().prefixed("servicebus: no token: ").to_error(kind)
 }
 
 /// Gives an error the code of `condition`, and the service's answer as evidence.
@@ -140,34 +135,34 @@ fn classify(condition: &str, description: &str, scope: ErrorScope) -> ErrorKind 
     }
 }
 
-/// Returns the meaning of a condition, with the remedy if one is known.
-fn explain_condition(condition: &str) -> &'static str {
+/// Returns the meaning of a condition, and its remedy, which is empty if none is known.
+fn explain_condition(condition: &str) -> (&'static str, &'static str) {
     match condition {
-        SIZE_EXCEEDED => "the message exceeds the size limit of the queue or topic",
-        "com.microsoft:server-busy" => "Service Bus is throttling requests",
+        SIZE_EXCEEDED => ("the message exceeds the size limit of the queue or topic", ""),
+        "com.microsoft:server-busy" => ("Service Bus is throttling requests", ""),
         "amqp:resource-limit-exceeded" => {
-            "the entity or the namespace is full; receivers must remove messages first"
+            ("the entity or the namespace is full", "receivers must remove messages first")
         }
-        "amqp:unauthorized-access" | "com.microsoft:auth-failed" => {
-            "the credentials are refused; the shared access policy or the identity needs the Send \
-             permission"
-        }
+        "amqp:unauthorized-access" | "com.microsoft:auth-failed" => (
+            "the credentials are refused",
+            "the shared access policy or the identity needs the Send permission",
+        ),
         "amqp:not-found" | "amqp:resource-deleted" => {
-            "there is no such queue or topic; create it, or correct the `entity` setting"
+            ("there is no such queue or topic", "create it, or correct the `entity` setting")
         }
         "com.microsoft:entity-disabled" => {
-            "the entity is disabled; set its status to Active to resume delivery"
+            ("the entity is disabled", "set its status to Active to resume delivery")
         }
-        "com.microsoft:timeout" => "the service took too long",
-        "amqp:not-allowed" => {
-            "the queue or topic does not allow this message; check its session \
-             and partitioning settings"
-        }
-        "amqp:internal-error" => "the service had an internal error",
+        "com.microsoft:timeout" => ("the service took too long", ""),
+        "amqp:not-allowed" => (
+            "the queue or topic does not allow this message",
+            "check its session and partitioning settings",
+        ),
+        "amqp:internal-error" => ("the service had an internal error", ""),
         "amqp:link:detach-forced" | "amqp:connection:forced" => {
-            "the service closed the link or the connection"
+            ("the service closed the link or the connection", "")
         }
-        _ => "the service returned an error",
+        _ => ("the service returned an error", ""),
     }
 }
 
@@ -194,9 +189,10 @@ fn from_condition(error: &definitions::Error, scope: ErrorScope, what: &str) -> 
     let condition = condition_name(&error.condition);
     let description = error.description.as_deref().unwrap_or_default();
     let kind = classify(&condition, description, scope);
-    let meaning = explain_condition(&condition);
+    let (meaning, remedy) = explain_condition(&condition);
     let text = format!("{what}: {meaning} ({condition}{})", sanitize_description(description));
-    let failure = add_answer(new_error(kind, text), &condition, &condition, description);
+    let failure = new_error(kind, text).with_remedy(remedy);
+    let failure = add_answer(failure, &condition, &condition, description);
     if kind == ErrorKind::Permanent { failure.with_source(Rejection) } else { failure }
 }
 
@@ -482,10 +478,11 @@ pub(crate) fn from_put_token_error(error: &ManagementError) -> Option<TokenFailu
         429 | 503 => (throttled, "com.microsoft:server-busy"),
         _ => (ErrorKind::Transient, "amqp:internal-error"),
     };
-    let meaning = explain_condition(condition);
+    let (meaning, remedy) = explain_condition(condition);
     let shown = sanitize_description(description);
     let text = format!("the service answered {code} to the token request: {meaning}{shown}");
-    let failure = add_answer(new_error(kind, text), condition, code, description);
+    let failure =
+        add_answer(new_error(kind, text).with_remedy(remedy), condition, code, description);
     Some(TokenFailure { failure, may_ask_again: true })
 }
 

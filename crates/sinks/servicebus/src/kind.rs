@@ -9,8 +9,8 @@ use async_trait::async_trait;
 use fe2o3_amqp::types::messaging::MessageId;
 use fe2o3_amqp::types::primitives::SimpleValue;
 use postrider_adapter::{
-    AddressForm, Assumptions, Checklist, CodeGroups, Declare, Difference, Experiment, Finding,
-    Observation, Preview, ScratchSettings, SinkAdapter, SinkProfile, keep_names, text,
+    AddressForm, Assumptions, Checklist, CodeGroups, Declare, Experiment, Finding, Observation,
+    Preview, ScratchSettings, SinkAdapter, SinkProfile, keep_names, text,
 };
 use postrider_core::{Record, Result, Sink};
 use postrider_settings::{Section, Settings, SinkContext, units};
@@ -29,15 +29,14 @@ impl Declare for ServiceBusKind {
     const CODES: CodeGroups =
         &[codes::NETWORK, codes::LOGINS, codes::REMOTE_SINKS, codes::BROKERS, codes::SERVICE_BUS];
     const ASSUMPTIONS: Assumptions = experiments::ASSUMPTIONS;
-    const DIFFERENCES: &[Difference] = &[Difference::SYSTEM_ROOTS];
 }
 
 #[async_trait]
 impl SinkAdapter for ServiceBusKind {
-    fn profile(&self) -> Option<SinkProfile> {
+    fn profile(&self) -> SinkProfile {
         let forms = &[AddressForm::Containing("endpoint=sb://")];
         let profile = SinkProfile::new("servicebus", "connection_string", forms);
-        Some(SinkProfile { list_defaults: keep_names, ..profile })
+        SinkProfile { list_defaults: keep_names, ..profile }
     }
 
     fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {

@@ -6,7 +6,6 @@
 mod batch;
 mod build;
 pub mod codes;
-mod compat;
 mod config;
 mod connect;
 mod connection_string;
@@ -26,7 +25,6 @@ mod unconfirmed;
 mod websocket;
 mod worker;
 
-pub use compat::*;
 pub use config::{Auth, LongKeys, ServiceBusConfig, Transport};
 pub use encode::{KEY_PROPERTY, TOPIC_PROPERTY};
 pub use postrider_core::EntraCredential;

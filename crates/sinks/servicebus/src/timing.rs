@@ -51,9 +51,7 @@ fn read_header<T>(
         return Ok(None);
     };
     parse(text).map(Some).ok_or_else(|| {
-        Error::permanent(format!(
-            "the header {name} is not {expected}; fix the application that writes it, and skip \
-             this event"
-        ))
+        Error::permanent(format!("the header {name} is not {expected}"))
+            .with_remedy("fix the application that writes it, and skip this event")
     })
 }

@@ -27,6 +27,7 @@ pub struct WebhookConfig {
     /// Up to 64 fixed headers, such as `{ authorization = "env:TOKEN" }`.
     pub headers: BTreeMap<String, Secret>,
     /// Further headers, as templates: `{ x-event-id = "{id}", x-tenant = "{header.tenant}" }`.
+    #[setting(templates)]
     pub header_templates: BTreeMap<String, Secret>,
     /// With `as-given`, an event's headers are also sent under their own names.
     pub names: Option<Names>,
@@ -48,10 +49,10 @@ pub struct WebhookConfig {
     /// any retried answer with `Retry-After` throttle. None of these then parks an event.
     pub standard_backoff: bool,
     /// How long a request may take, including connecting, before the event is sent again.
-    #[setting(default = "10s", range = TIMEOUTS, was = "timeout_ms")]
+    #[setting(default = "10s", range = TIMEOUTS)]
     pub timeout: Duration,
     /// How long connecting may take.
-    #[setting(default = "5s", range = TIMEOUTS, was = "connect_timeout_ms")]
+    #[setting(default = "5s", range = TIMEOUTS)]
     pub connect_timeout: Duration,
     /// TLS certificates, and whether unencrypted connections to other hosts are allowed.
     #[setting(flatten)]

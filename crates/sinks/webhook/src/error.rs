@@ -40,14 +40,12 @@ pub(crate) fn status_error(
 ) -> Error {
     let retry_after = || retry_after(headers, now);
     let (kind, meaning) = match status.as_u16() {
-        300..=399 => (ErrorKind::Transient, "a redirect, which is not followed; check the url"),
+        300..=399 => (ErrorKind::Transient, "a redirect, which is not followed"),
         400 | 406 | 412 | 414 | 415 | 422 | 451 => {
             (ErrorKind::Permanent, "the receiver refuses the event")
         }
         401 | 403 | 407 => (ErrorKind::Transient, "the credentials are refused"),
-        404 | 405 | 410 => {
-            (ErrorKind::Transient, "no endpoint accepts events at this url; check the url")
-        }
+        404 | 405 | 410 => (ErrorKind::Transient, "no endpoint accepts events at this url"),
         408 | 425 => (ErrorKind::Transient, "the receiver asks for a retry"),
         409 | 421 | 423 => (ErrorKind::Transient, "the receiver cannot accept the event now"),
         413 => (ErrorKind::Permanent, "the event is too large for the receiver"),
@@ -82,7 +80,9 @@ pub(crate) fn status_error(
         400..=499 => Some(codes::WEBHOOK_REFUSED),
         _ => Some(codes::WEBHOOK_SERVER),
     };
+    let is_misdirected = matches!(status.as_u16(), 300..=399 | 404 | 405 | 410);
     Error::new(kind, format!("webhook answered {}: {meaning}", status.as_u16()))
+        .with_remedy(if is_misdirected { "check the url" } else { "" })
         .with_code(code)
         .blaming_event(matches!(status.as_u16(), 409 | 500))
 }

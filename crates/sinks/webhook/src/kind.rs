@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_adapter::{
-    AddressForm, Checklist, CodeGroups, Declare, Difference, NewSettings, NewSink, Outcome,
-    Preview, ScratchSettings, SinkAdapter, SinkProfile, TlsEndpoint, TlsPreamble,
+    AddressForm, Checklist, CodeGroups, Declare, NewSettings, NewSink, Outcome, Preview,
+    ScratchSettings, SinkAdapter, SinkProfile, TlsEndpoint, TlsPreamble,
 };
 use postrider_core::{Record, Result, Sink, Step};
 use postrider_settings::{Section, Settings, SinkContext};
@@ -27,7 +27,6 @@ pub struct WebhookKind;
 impl Declare for WebhookKind {
     type Settings = WebhookConfig;
     const CODES: CodeGroups = &[codes::NETWORK, codes::REMOTE_SINKS, codes::WEBHOOK];
-    const DIFFERENCES: &[Difference] = &[Difference::SYSTEM_ROOTS];
 }
 
 fn list_defaults(sink: &NewSink<'_>) -> NewSettings {
@@ -46,15 +45,15 @@ fn list_defaults(sink: &NewSink<'_>) -> NewSettings {
 
 #[async_trait]
 impl SinkAdapter for WebhookKind {
-    fn profile(&self) -> Option<SinkProfile> {
+    fn profile(&self) -> SinkProfile {
         // Service Bus has HTTP addresses too, but takes no webhooks.
         let forms = &[AddressForm::HttpExcept(".servicebus.windows.net")];
-        Some(SinkProfile {
+        SinkProfile {
             has_token_in_login: true,
             has_token_in_path: true,
             list_defaults,
             ..SinkProfile::new("webhook", "url", forms)
-        })
+        }
     }
 
     fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {

@@ -260,12 +260,9 @@ impl Sink for Webhook {
 fn parse_signing_keys(config: &WebhookConfig) -> Result<Vec<SigningKey>> {
     let parse = |(index, text)| {
         SigningKey::parse(text).map_err(|error| {
-            let text = format!(
-                "signing_keys: {error} (entry {}); create a key with echo \
-                 \"whsec_$(head -c 32 /dev/urandom | base64)\"",
-                index + 1
-            );
-            Error::new(error.kind(), text).with_key("signing_keys")
+            let text = format!("signing_keys: {error} (entry {})", index + 1);
+            let remedy = "create a key with echo \"whsec_$(head -c 32 /dev/urandom | base64)\"";
+            Error::new(error.kind(), text).with_remedy(remedy).with_key("signing_keys")
         })
     };
     config.signing_keys.iter().enumerate().map(parse).collect()

@@ -34,8 +34,9 @@ impl Target {
     /// Parses and checks the `url` setting. Errors never show the URL, because it may hold a
     /// secret.
     pub(crate) fn new(config: &WebhookConfig) -> Result<Self> {
-        let template = Template::parse(config.url.expose())
-            .map_err(|error| Error::new(error.kind(), format!("url: {error}")).with_key("url"))?;
+        let template = Template::parse(config.url.expose()).map_err(|error| {
+            error.to_notice().prefixed("url: ").to_error(error.kind()).with_key("url")
+        })?;
         let prefix = template.constant().unwrap_or(template.literal_prefix());
         if template.constant().is_none() && !has_whole_authority(prefix) {
             return Err(Error::permanent("url has a placeholder in its scheme, host or port")
@@ -72,7 +73,8 @@ impl Target {
             return Ok(Cow::Borrowed(uri));
         }
         to_uri(&self.render_url(event)?).map(Cow::Owned).map_err(|cause| {
-            Error::permanent("cannot build the HTTP request; check the setting `url`")
+            Error::permanent("cannot build the HTTP request")
+                .with_remedy("check the setting `url`")
                 .with_source(cause)
         })
     }
@@ -94,10 +96,8 @@ impl Target {
                 .with_source(cause)
         })?;
         if url.origin() != self.base.origin() {
-            return Err(Error::permanent(
-                "a placeholder would change the url's host; use placeholders only in the path or \
-                 the query",
-            ));
+            return Err(Error::permanent("a placeholder would change the url's host")
+                .with_remedy("use placeholders only in the path or the query"));
         }
         Ok(url)
     }
@@ -166,7 +166,7 @@ fn check_scheme(key: &'static str, url: &Url, allow_plain: bool) -> Result<()> {
         scheme => Err(Error::permanent(format!("{key} has the scheme {scheme}"))
             .with_remedy("use https")
             .with_key(key)
-            .with_code((key == "proxy").then_some(codes::CONFIG_DIFFERENCE))),
+            .with_code(codes::CONFIG_VALID)),
     }
 }
 

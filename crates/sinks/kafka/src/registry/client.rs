@@ -53,7 +53,8 @@ impl Reload for Endpoint {
         let is_plain = url.scheme() == "http";
         if is_plain {
             let host = url.host_str().unwrap_or_default();
-            check_plain_text("registry_url", host, tls.allow_plain, "use https://")?;
+            check_plain_text("registry_url", host, tls.allow_plain, "use https://")
+                .map_err(|error| error.with_key("registry_url"))?;
         }
         let mut headers = HeaderMap::new();
         for (name, value) in &registry.registry_headers {
@@ -196,7 +197,9 @@ pub(super) fn schema_error(text: String) -> Error {
 fn network_error(error: reqwest::Error) -> Error {
     let action = "connect to the schema registry";
     if let Some(untrusted) = find_trust_error(action, "registry_ca_file", &error) {
-        return outage_error(untrusted.chain());
+        let notice = untrusted.to_notice();
+        return outage_error(notice.problem().to_owned())
+            .with_remedy(notice.remedy().unwrap_or_default());
     }
     let cause = list_causes(&error.without_url()).last().map(ToString::to_string);
     outage_error(format!("the schema registry does not answer: {}", cause.unwrap_or_default()))

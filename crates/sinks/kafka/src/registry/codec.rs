@@ -103,9 +103,7 @@ impl Codec {
             Format::Protobuf(messages) => messages.outermost.clone(),
         };
         let shown = names.get(..MAX_NAMES).map_or(names.join(", "), |it| it.join(", ") + ", …");
-        Some(format!(
-            "; the schema has no {record}, only {shown}; register it, or set registry_record"
-        ))
+        Some(format!("; the schema has no {record}, only {shown}"))
     }
 
     /// Frames a payload. If the schema has several records or messages, `record` names one.
@@ -123,9 +121,11 @@ impl Codec {
         };
         written.map(|()| out.into()).map_err(|why| {
             let Self { subject, id, .. } = self;
-            let names = self.suggest_records(record).unwrap_or_default();
+            let names = self.suggest_records(record);
+            let remedy = if names.is_some() { "register it, or set registry_record" } else { "" };
+            let names = names.unwrap_or_default();
             let text = format!("the event does not fit schema {id} of {subject}: {why}{names}");
-            Error::permanent(text).with_code(codes::REGISTRY_MISMATCH)
+            Error::permanent(text).with_remedy(remedy).with_code(codes::REGISTRY_MISMATCH)
         })
     }
 }

@@ -56,15 +56,16 @@ pub struct RabbitMqStreamConfig {
     pub message: MessageConfig,
     /// The message's properties, as templates: `subject`, `content_type`, `content_encoding`,
     /// `correlation_id` and `reply_to`.
+    #[setting(templates)]
     pub properties: BTreeMap<String, Secret>,
     /// Names the attributes of CloudEvents `cloudEvents_…`, which JMS clients can read, instead of
     /// `cloudEvents:…`.
     pub cloudevents_underscore: bool,
     /// How long to wait for an answer before the event is sent again.
-    #[setting(default = "5s", range = TIMEOUTS, was = "timeout_ms")]
+    #[setting(default = "5s", range = TIMEOUTS)]
     pub timeout: Duration,
     /// How long connecting and logging in may take, for each server.
-    #[setting(default = "5s", range = TIMEOUTS, was = "connect_timeout_ms")]
+    #[setting(default = "5s", range = TIMEOUTS)]
     pub connect_timeout: Duration,
 }
 

@@ -194,9 +194,10 @@ impl RabbitMqStream {
         if reference.len() > MAX_REFERENCE_BYTES {
             return Err(Error::throttled(format!(
                 "the `producer` setting plus the partition name is {} bytes long, but the server \
-                 allows at most {MAX_REFERENCE_BYTES}; shorten `producer`",
+                 allows at most {MAX_REFERENCE_BYTES}",
                 reference.len()
-            )));
+            ))
+            .with_remedy("shorten `producer`"));
         }
         let mut heartbeat_task = lock(&self.heartbeat_task);
         if heartbeat_task.is_empty() && !self.closed.load(Ordering::Acquire) {

@@ -362,7 +362,7 @@ async fn a_forged_seen_key_suppresses_no_event() {
     let keys = victims.each_ref().map(|one| format!("postrider:seen:orders:{}", one.event.id()));
 
     let attack = publish(&sink, &[to_stream("mallory", &keys[0])]).await;
-    // An earlier version may have left such a stream.
+    // Another writer may have left such a stream.
     run(&admin, &format!("XADD {} * a b", keys[1])).await;
     run(&admin, &format!("SET {} foreign", keys[2])).await;
     publish(&sink, &victims).await;
