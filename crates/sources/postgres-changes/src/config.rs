@@ -119,7 +119,7 @@ pub struct ChangesConfig {
     /// With `strict`: only `postrider init --approve TABLE` approves a table or its new columns, so
     /// a plain `init` in a deployment pipeline approves nothing.
     pub approve_by_name: bool,
-    /// Which release's rules choose the tables, topics and keys. With 1, an inherited child needs
+    /// Which set of rules chooses the tables, topics and keys. With 1, an inherited child needs
     /// its own entry, topics have the names as they are, and a unique index gives no key. With 3,
     /// keys have Debezium's column defaults and escapes. By default a source keeps the edition that
     /// it started with; a new one gets 3.

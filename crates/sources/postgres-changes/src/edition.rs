@@ -1,11 +1,11 @@
-//! Finds the value of the setting `edition`, which says which release's behaviour decides a
-//! source's tables, topics, keys and hashes.
+//! Finds the value of the setting `edition`, which says which set of rules decides a source's
+//! tables, topics, keys and hashes.
 //!
-//! Consumers depend on all four, so a source keeps the behaviour that it started with until its
-//! owner sets `edition`. The first edition is that of release 1516d68.
+//! Consumers depend on all four, so a source keeps the edition that it started with until its
+//! owner sets `edition`. A source of edition 1 or 2 may have no stored edition.
 //!
-//! Invariant: the edition is stored before this program rewrites any table's state, because only
-//! that state tells which release started the source.
+//! Invariant: the edition is stored before this program rewrites any table's state, because
+//! without it only the format of that state tells the edition.
 
 use hmac::{Hmac, KeyInit, Mac};
 use postrider_core::{Error, Result, Secret};
@@ -27,9 +27,9 @@ const ACTION: &str = "read the source's edition";
 const LOAD: &str = "SELECT s.state::text FROM {schema}.change_setup AS s
     WHERE s.outbox = {outbox_text} AND s.kind = 'edition' AND s.relation = 0";
 
-/// Returns whether the first release has written a captured table's state, whether a later release
-/// has, and each `TableSchema::form` that the first release wrote. Only later releases write
-/// `lists`. It locks no row.
+/// Returns whether a captured table's state has the first format, whether one has a later format,
+/// and each `TableSchema::form` in the first format. Only that format lacks `lists`, and it implies
+/// edition 1. The statement locks no row.
 const DETECT: &str = "SELECT coalesce(bool_or(t.is_first), false),
         coalesce(bool_or(NOT t.is_first), false),
         coalesce(array_agg(DISTINCT t.form) FILTER (WHERE t.is_first AND t.form <> ''), '{}')
@@ -58,7 +58,7 @@ const STORE_IF_MISSING: &str = "INSERT INTO {schema}.change_setup (outbox, kind,
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Edition {
     number: u64,
-    /// Each `TableSchema::form` that the first release stored. Such a text includes a fingerprint
+    /// Each `TableSchema::form` of a state in the first format. Such a text includes a fingerprint
     /// of the key with which columns were hashed.
     forms: Vec<String>,
     /// The edition that is stored in the database. The settings may overrule it.
@@ -67,11 +67,11 @@ pub(crate) struct Edition {
 }
 
 impl Edition {
-    /// Returns the edition of the settings, or else the stored edition, or else the edition of the
-    /// release that last ran the sinks.
+    /// Returns the edition of the settings, or else the stored edition, or else the edition that
+    /// the format of the tables' state implies.
     ///
     /// # Errors
-    /// `Permanent` if different releases ran the sinks and the settings name no edition.
+    /// `Permanent` if the sinks' states imply different editions and the settings name no edition.
     pub(crate) async fn read(context: &RuleContext<'_>) -> Result<Self> {
         let RuleContext { connections, names, config, .. } = *context;
         if has_records(connections, names).await?
@@ -92,7 +92,7 @@ impl Edition {
                 }
                 edition.number = FIRST;
             } else if config.edition.is_none() && row.cell(1)? {
-                // Release b25f9ff had the second edition's rules, and stored no edition.
+                // Edition 3 is always stored, so a later format without an edition implies 2.
                 edition.number = SECOND;
             }
         }
@@ -134,9 +134,9 @@ impl Edition {
         Ok(())
     }
 
-    /// Returns the hasher for a secret. The first release used the secret's text verbatim, which
-    /// can differ from `Secret::expose`. If a fingerprint in `forms` shows that the verbatim text
-    /// was the hash key, it stays the key, so the hashes in events stay the same.
+    /// Returns the hasher for a secret. If a fingerprint in `forms` shows that the hash key was
+    /// the secret's verbatim text, which can differ from `Secret::expose`, that text stays the key.
+    /// So the hashes in events stay the same.
     pub(crate) fn create_hasher(&self, secret: &Secret) -> Option<Hmac<Sha256>> {
         let create = |key: &str| Hmac::<Sha256>::new_from_slice(key.as_bytes()).ok();
         let was_used = |hasher: &Hmac<Sha256>| {
@@ -156,11 +156,12 @@ pub(crate) fn format_fingerprint(hasher: Option<&Hmac<Sha256>>) -> String {
 
 fn describe_mixed_sinks() -> Error {
     Error::permanent(
-        "edition: release 1516d68 last ran some sinks of this source, and a later release the \
-         others, so they have had different tables, topics or keys",
+        "edition: some sinks of this source last ran with edition 1, and the others with edition \
+         2, so they have had different tables, topics or keys",
     )
     .with_remedy(
-        "in [source], set edition = 1 for the rules of 1516d68, or edition = 2 for the later ones",
+        "in [source], set edition = 1 or edition = 2; see \
+         docs/upgrade.md#data-from-earlier-releases",
     )
     .with_key("edition")
     .with_code(codes::TABLES_ENTRY)

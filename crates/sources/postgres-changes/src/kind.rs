@@ -19,8 +19,8 @@ use postrider_postgres_session::{Param, ReadCell, only_row};
 use postrider_settings::{Key, Section, Settings};
 use postrider_source_postgres_wal::kind::describe_slot;
 use postrider_store_postgres::kind::{
-    FeedKind, add_upgrade_notes, describe_outbox, examine_database, format_tool_script,
-    list_unused_slots, locate_outbox, wrap_store,
+    FeedKind, describe_outbox, examine_database, format_tool_script, list_unused_slots,
+    locate_outbox, wrap_store,
 };
 use postrider_store_postgres::tables::Database;
 use postrider_store_postgres::{PostgresConfig, PostgresStore, schema_sql};
@@ -28,7 +28,7 @@ use tokio_postgres::types::Type;
 
 use crate::{
     ChangesConfig, ChangesReport, PostgresChanges, SinkReport, SnapshotMode, TableConfig,
-    UncapturedKind, codes, plan_tables, prepare_removal, report,
+    UncapturedKind, codes, plan_tables, prepare_removal,
 };
 
 /// The shortest time over which the log's growth rate is measured.
@@ -120,20 +120,24 @@ impl SourceAdapter for ChangesKind {
         config.changes.check(&config.database.outbox)
     }
 
-    fn check_start(&self, from: Option<&StartFrom>) -> Result<(), &'static str> {
+    fn check_start(&self, from: Option<&StartFrom>) -> Result<()> {
         match from {
             None | Some(StartFrom::Oldest | StartFrom::Now) => Ok(()),
-            Some(StartFrom::Time(_) | StartFrom::After(_)) => {
-                Err("postgres-changes does not support a start time or position; remove this \
-                     setting, and use [source] snapshot to choose whether existing rows are \
-                     sent")
-            }
+            Some(StartFrom::Time(_) | StartFrom::After(_)) => Err(Error::unsupported(
+                "postgres-changes does not support a start time or position",
+            )
+            .with_remedy(
+                "remove this setting, and use [source] snapshot to choose whether existing rows \
+                 are sent",
+            )),
         }
     }
 
-    fn check_serve(&self, _section: &Section, _keeps_cursors: bool) -> Result<(), &'static str> {
-        Err("the HTTP feed needs an outbox, but kind = \"postgres-changes\" stores no events; \
-             remove [serve]")
+    fn check_serve(&self, _section: &Section, _keeps_cursors: bool) -> Result<()> {
+        Err(Error::unsupported(
+            "the HTTP feed needs an outbox, but kind = \"postgres-changes\" stores no events",
+        )
+        .with_remedy("remove [serve]"))
     }
 
     fn has_outbox(&self) -> bool {
@@ -196,14 +200,13 @@ impl SourceAdapter for ChangesKind {
             source.prepare_unattended().await?;
         }
         let watch = Arc::new(ChangesMonitor { source: source.clone(), head: Mutex::default() });
-        let opened = wrap_store(store, opening, move |store| {
+        let opened = wrap_store(store, opening, move |store, _| {
             let source = source.clone();
             async move {
                 let report = source.report().await?;
-                let mut advice = report::advise(&source.shared, &report).await?;
+                let mut advice = source.advice(&report).await?;
                 let own = Vec::from_iter(report.sinks.into_iter().map(|sink| sink.slot));
                 advice.attention.extend(list_unused_slots(&store, &own).await?);
-                add_upgrade_notes(&store, &mut advice.attention).await?;
                 Ok(advice)
             }
         });
@@ -251,14 +254,13 @@ fn check_empty_lists(section: &Section) -> Result<()> {
         let read = TableConfig::read(&entry);
         for (key, list) in [("operations", &read.operations), ("columns", &read.columns)] {
             if list.is_empty() && entry.place_of(key).is_some() {
-                return Err(Error::permanent(format!(
-                    "table[{index}].{key}: an empty list is not allowed"
-                ))
-                .with_remedy(format!(
-                    "to leave a table out, name it in `exclude` under [source]; to send all \
-                     {key}, remove this line"
-                ))
-                .with_key("table"));
+                let path = format!("table[{index}].{key}");
+                return Err(Error::for_setting(&path, "an empty list is not allowed").with_remedy(
+                    format!(
+                        "to leave a table out, name it in `exclude` under [source]; to send all \
+                         {key}, remove this line"
+                    ),
+                ));
             }
         }
     }
@@ -279,7 +281,7 @@ async fn make_plan(ChangesSource { database, changes }: &ChangesSource) -> Resul
         key: one.key,
         rows: one.rows,
         bytes: one.bytes,
-        notes: one.notices,
+        notes: one.notes,
     });
     Ok(TablePlan {
         statements: plan.statements,

@@ -19,7 +19,7 @@
 //! | part | module | its job |
 //! |---|---|---|
 //! | entrance | `source`, `kind` | [`PostgresChanges`], and its `kind` for the configuration file |
-//! | | `config`, `edition`, `codes` | the settings, the release whose rules apply, error codes |
+//! | | `config`, `edition`, `codes` | the settings, the set of rules that applies, error codes |
 //! | | `report` | what `postrider status` and `doctor` show |
 //! | setting up | `rules` | matches tables against the entries, checks them, and stores them |
 //! | | `publication` | plans and runs `init`, and publishes new tables |

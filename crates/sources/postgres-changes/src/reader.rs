@@ -84,9 +84,8 @@ impl ChangesReader {
     /// `[[source.table]]` rules of the last `init` or `reload` allow these events. Cancel-safe.
     async fn take_allowed(&mut self) -> Result<OpenPage> {
         let ended = || {
-            Err(Error::corrupt(
-                "the task that reads the write-ahead log has ended; restart the relay",
-            ))
+            Err(Error::corrupt("the task that reads the write-ahead log has ended")
+                .with_remedy("restart the relay"))
         };
         let guard = &self.progress.guard;
         if self.rest.is_none() {

@@ -14,7 +14,7 @@ use tokio_postgres::types::Type;
 
 use crate::publication::blocked::{self, BlockedTable};
 use crate::publication::comparison::Scope;
-use crate::publication::matched::{GUESS_REMEDY, MatchedTable};
+use crate::publication::matched::{MatchedTable, describe_guess};
 use crate::publication::selection::{UncapturedKind, UncapturedTable};
 use crate::rules::approval::{self, Approval};
 use crate::session::checkpoints;
@@ -251,27 +251,42 @@ pub(crate) async fn advise(shared: &SharedState, report: &ChangesReport) -> Resu
     let rows =
         shared.store.connections().query("check the server's settings", SETTINGS, &[]).await?;
     if only_row(&rows)?.cell(0)? {
-        advice.weaker.push(codes::WAL_KEEP_SIZE.notice(
-            "max_slot_wal_keep_size is -1, so a slow or stopped sink can fill the server's disk \
-             with WAL; give that parameter a limit. A sink that exceeds the limit needs a new \
-             snapshot",
-        ));
+        advice.weaker.push(
+            codes::WAL_KEEP_SIZE
+                .notice(
+                    "max_slot_wal_keep_size is -1, so a slow or stopped sink can fill the server's \
+                     disk with WAL",
+                )
+                .with_remedy(
+                    "give that parameter a limit. A sink that exceeds the limit needs a new \
+                     snapshot",
+                ),
+        );
     }
     let needs_slot = report.sinks.is_empty()
         || report.sinks.iter().any(|sink| sink.standing == SlotStatus::Missing);
     if needs_slot && only_row(&rows)?.cell(2)? {
-        advice.attention.push(codes::SLOT_ROOM.notice(
-            "all replication slots of the server are in use, and each sink needs one; raise \
-             max_replication_slots and restart the server, or have the owner of an unused slot \
-             remove it (SELECT * FROM pg_replication_slots)",
-        ));
+        advice.attention.push(
+            codes::SLOT_ROOM
+                .notice("all replication slots of the server are in use, and each sink needs one")
+                .with_remedy(
+                    "raise max_replication_slots and restart the server, or have the owner of an \
+                     unused slot remove it (SELECT * FROM pg_replication_slots)",
+                ),
+        );
     }
     if only_row(&rows)?.cell(1)? {
-        advice.weaker.push(codes::SLOT_FAILOVER.notice(
-            "synchronized_standby_slots is empty, so a failover can undo changes that were \
-             already sent; list the standbys' physical slots in that setting (PostgreSQL 17), \
-             or take a snapshot after a failover",
-        ));
+        advice.weaker.push(
+            codes::SLOT_FAILOVER
+                .notice(
+                    "synchronized_standby_slots is empty, so a failover can undo changes that were \
+                     already sent",
+                )
+                .with_remedy(
+                    "list the standbys' physical slots in that setting (PostgreSQL 17), or take a \
+                     snapshot after a failover",
+                ),
+        );
     }
     shared.advise_on_rules(&mut advice).await.or_else(|error| note_error(error, &mut advice))?;
     Ok(advice)
@@ -283,31 +298,38 @@ fn describe_stale(sink: &SinkReport, StaleTable { table, causes }: &StaleTable) 
     } else {
         "to send the current rows, run postrider snapshot for that table"
     };
-    codes::TABLES_STALE.notice(format!(
-        "rows of table {table:?} have changed without an event for sink {}: {}; {remedy}",
-        sink.consumer,
-        causes.join(", and ")
-    ))
+    codes::TABLES_STALE
+        .notice(format!(
+            "rows of table {table:?} have changed without an event for sink {}: {}",
+            sink.consumer,
+            causes.join(", and ")
+        ))
+        .with_remedy(remedy)
 }
 
 fn advise_on_sink(sink: &SinkReport, attention: &mut Vec<Notice>) {
     let SinkReport { consumer, slot, .. } = sink;
     attention.extend(sink.stall.clone());
     match (&sink.standing, &sink.gap) {
-        (SlotStatus::Foreign(text), None) => attention.push(codes::TABLES_SLOT.notice(text)),
+        (SlotStatus::Foreign(why), None) => {
+            let notice = codes::TABLES_SLOT.notice(why.problem());
+            attention.push(notice.with_remedy(why.remedy().unwrap_or_default()));
+        }
         (_, Some(gap)) if !sink.can_take_snapshot => {
-            attention.push(codes::TABLES_SLOT.notice(gap.describe(consumer.as_str())));
+            attention.push(gap.describe(consumer.as_str()));
         }
         (_, Some(_)) => attention.push(codes::TABLES_SLOT.notice(format!(
             "replication slot {slot} has lost changes; the relay reads all tables again for sink \
              {consumer}"
         ))),
-        _ if sink.wal_status.as_deref() == Some("unreserved") => {
-            attention.push(codes::SLOT_HEAD_ROOM.notice(format!(
-                "replication slot {slot} is about to be lost: it holds more log than \
-             max_slot_wal_keep_size; start the relay, or raise that setting"
-            )))
-        }
+        _ if sink.wal_status.as_deref() == Some("unreserved") => attention.push(
+            codes::SLOT_HEAD_ROOM
+                .notice(format!(
+                    "replication slot {slot} is about to be lost: it holds more log than \
+                     max_slot_wal_keep_size"
+                ))
+                .with_remedy("start the relay, or raise that setting"),
+        ),
         _ => {}
     }
     for SnapshotProgress { table, error, .. } in &sink.snapshots {
@@ -355,11 +377,8 @@ fn describe_guesses(table: &MatchedTable, sinks: &[SinkReport]) -> Vec<Notice> {
     let (info, rule) = (&table.info, &table.chosen.rule);
     let schemas = sinks.iter().filter_map(|sink| sink.with_suspects.get(&info.id));
     let names = schemas.flat_map(|sent| renames::list_guessed(&info.columns, rule, sent));
-    let describe = |name| format!("column {name:?} is not sent, because {GUESS_REMEDY}");
-    BTreeSet::from_iter(names)
-        .into_iter()
-        .map(|name| codes::TABLES_SKIPPED.notice(describe(name)))
-        .collect()
+    let describe = |name| describe_guess(&format!("column {name:?} is not sent"));
+    BTreeSet::from_iter(names).into_iter().map(describe).collect()
 }
 
 /// Adds a permanent error to the advice, and passes any other on.

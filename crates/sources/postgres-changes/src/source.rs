@@ -8,9 +8,10 @@ use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use futures_util::future::BoxFuture;
+use postrider_core::store::Advice;
 use postrider_core::{
-    Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Duty, DutyTurn, Error, Feed,
-    HeldLease, PartitionId, Position, Pruned, Reader, RelayStore, Result, Retention,
+    Advance, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Duty, DutyTurn, Error, Feed,
+    HeldLease, LaterEvents, PartitionId, Position, Pruned, Reader, RelayStore, Result, Retention,
     RetentionPolicy, Source, StartFrom, Successor, Tally, lock,
 };
 use postrider_postgres_replication::Walsender;
@@ -18,7 +19,6 @@ use postrider_postgres_session::log::{
     LogMark, PARTITION, SlotState, WalPosition, drop_slot, read_slot_state,
 };
 use postrider_postgres_session::{ReadCell, only_row};
-use postrider_source_postgres_wal::WalAdvice;
 use postrider_source_postgres_wal::origin::mark_copied_checkpoints;
 use postrider_store_postgres::PostgresStore;
 use postrider_store_postgres::tables::{Database, check_relay_rights};
@@ -287,8 +287,8 @@ impl PostgresChanges {
     ///
     /// # Errors
     /// `Transient` when the database can't be reached.
-    pub fn advice<'a>(&'a self, report: &'a ChangesReport) -> BoxFuture<'a, Result<WalAdvice>> {
-        Box::pin(async move { Ok(WalAdvice::from(report::advise(&self.shared, report).await?)) })
+    pub fn advice<'a>(&'a self, report: &'a ChangesReport) -> BoxFuture<'a, Result<Advice>> {
+        Box::pin(report::advise(&self.shared, report))
     }
 
     /// Frees the log of each sink's slot, even if another of them fails.
@@ -309,6 +309,11 @@ impl PostgresChanges {
 impl Source for PostgresChanges {
     fn identity(&self) -> String {
         format!("{}-changes", Feed::identity(self.store()))
+    }
+
+    /// There is no outbox that a delayed event could enter.
+    fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
+        None
     }
 
     async fn partitions(&self, _consumer: &ConsumerName) -> Result<Vec<PartitionId>> {
@@ -407,25 +412,27 @@ impl Checkpoints for PostgresChanges {
         to: &Position,
         tally: Tally,
     ) -> Result<()> {
-        self.advance_filtered(lease, consumer, to, tally, 0).await
-    }
-
-    async fn advance_filtered(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        to: &Position,
-        tally: Tally,
-        filtered: u64,
-    ) -> Result<()> {
         let progress = lock(&self.shared.progress).get(consumer).map(Arc::clone);
         let progress = progress.ok_or_else(|| {
             Error::permanent(format!(
                 "internal error: this process is not reading for consumer {consumer}"
             ))
         })?;
-        checkpoints::advance(&self.shared.store, (lease, consumer), &progress, to, tally, filtered)
-            .await
+        checkpoints::advance(&self.shared.store, (lease, consumer), &progress, to, tally).await
+    }
+
+    /// The log has one partition, so there is nothing to combine. The store's own method would move
+    /// the checkpoint without the tables' state.
+    async fn advance_together(&self, _: &ConsumerName, _: &[Advance]) -> Result<Vec<PartitionId>> {
+        Ok(Vec::new())
+    }
+
+    async fn list_losses(&self) -> Result<Vec<String>> {
+        self.store().list_losses().await
+    }
+
+    async fn clear_losses(&self, consumer: &ConsumerName) -> Result<bool> {
+        self.store().clear_losses(consumer).await
     }
 
     async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {
@@ -434,6 +441,10 @@ impl Checkpoints for PostgresChanges {
 
     async fn finish(&self, _: &HeldLease, _: &ConsumerName, _: &[Successor]) -> Result<()> {
         Err(Error::unsupported("the log has only one partition, and that partition never ends"))
+    }
+
+    async fn flush(&self) {
+        self.store().flush().await;
     }
 
     async fn progress(&self) -> Result<Vec<ConsumerProgress>> {
@@ -445,8 +456,8 @@ impl Checkpoints for PostgresChanges {
     async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool> {
         let store = &self.shared.store;
         let slot = checkpoints::load(store, consumer).await?.slot;
-        // Store the edition first, because this sink's state may be the only evidence of which
-        // release started the source. If sinks differ in their edition, removing one is a remedy,
+        // Store the edition first, because this sink's state may be the only evidence of the
+        // edition. If sinks differ in their edition, removing one is a remedy,
         // so that error must not stop the removal.
         match Edition::read(&self.shared.with_rules(&self.shared.rules())).await {
             Ok(edition) => edition.store_if_missing(store).await?,
@@ -462,6 +473,11 @@ impl Checkpoints for PostgresChanges {
         keys::clear(store, consumer, None, None).await?;
         store.query("remove the consumer", FORGET, &[(&consumer.as_str(), Type::TEXT)]).await?;
         Ok(was_known || slot.is_some())
+    }
+
+    /// The consumer's slot and the state of its tables are stored under its name, and do not move.
+    async fn rename_consumer(&self, _: &ConsumerName, _: &ConsumerName) -> Result<()> {
+        Err(Error::unsupported("this source cannot rename a consumer").with_remedy("keep its name"))
     }
 }
 

@@ -4,7 +4,7 @@
 //! Invariant: each row is read with a mapping that fits the columns it was written with. If no
 //! mapping fits, the stream stops before the row and reports the remedy.
 
-use postrider_core::{Error, Result, Timestamp};
+use postrider_core::{Error, ErrorKind, Notice, Result, Timestamp};
 use postrider_postgres_replication::pgoutput::Column;
 use postrider_postgres_session::{
     Connections, Param, ReadCell, only_row, quote_identifier, quote_literal,
@@ -188,7 +188,7 @@ impl AdoptedTable {
             let fit = self.earlier.iter().find_map(|one| one.resolve(columns, &self.types).ok());
             fit.ok_or_else(|| self.describe_mismatch(&mismatch, columns))
         });
-        let refuse = |text: String| Error::transient(text).with_code(codes::WAL_COLUMNS);
+        let refuse = |mismatch: Notice| mismatch.to_error(ErrorKind::Transient);
         Ok(RowMapper {
             resolved: resolved.map_err(refuse)?,
             identity: self.identity.clone(),
@@ -211,8 +211,7 @@ impl AdoptedTable {
         };
         let columns = rows.iter().map(column).collect::<Result<Vec<_>>>()?;
         if let Err(mismatch) = self.mapping.resolve(&columns, &self.types) {
-            return Err(Error::permanent(self.describe_mismatch(&mismatch, &columns))
-                .with_code(codes::WAL_COLUMNS));
+            return Err(self.describe_mismatch(&mismatch, &columns).to_error(ErrorKind::Permanent));
         }
         let rows = store.query("check an adopted table", VIEW, &[]).await?;
         match rows.first() {
@@ -238,17 +237,18 @@ impl AdoptedTable {
         )
     }
 
-    fn describe_mismatch(&self, mismatch: &MappingError, columns: &[Column]) -> String {
+    fn describe_mismatch(&self, mismatch: &MappingError, columns: &[Column]) -> Notice {
         let Self { source, outbox, mapping_json, .. } = self;
         let names: Vec<_> = columns.iter().map(|column| quote_identifier(&column.name)).collect();
         let (field, column) = match mismatch {
             MappingError::Unreadable(field, column) => {
-                return format!(
-                    "column {} of {source} (field {field:?} of outbox {outbox:?}) has a type that \
-                     can't be read as text from the log; map another column, or use kind = \
-                     \"postgres-feed\"",
-                    quote_identifier(column)
-                );
+                return codes::WAL_COLUMNS
+                    .notice(format!(
+                        "column {} of {source} (field {field:?} of outbox {outbox:?}) has a type \
+                         that can't be read as text from the log",
+                        quote_identifier(column)
+                    ))
+                    .with_remedy("map another column, or use kind = \"postgres-feed\"");
             }
             MappingError::Missing(field, column) => (field, column.as_deref()),
         };
@@ -260,12 +260,15 @@ impl AdoptedTable {
         {
             object.insert(field.clone(), "a_column".into());
         }
-        format!(
-            "in the log, {source} {what}. The column was renamed or dropped, or is generated; \
-             choose one of {} and run {}; older rows are still read with the previous mapping",
-            names.join(", "),
-            self.adopt(&mapping.to_string())
-        )
+        codes::WAL_COLUMNS
+            .notice(format!(
+                "in the log, {source} {what}. The column was renamed or dropped, or is generated"
+            ))
+            .with_remedy(format!(
+                "choose one of {} and run {}; older rows are still read with the previous mapping",
+                names.join(", "),
+                self.adopt(&mapping.to_string())
+            ))
     }
 }
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use postrider_core::store::Advice;
-use postrider_core::{Notice, Result};
+use postrider_core::{Code, Notice, Result};
 use postrider_postgres_session::log::advise_on_standby_names;
 use postrider_postgres_session::{ReadCell, only_row};
 use tokio_postgres::Row;
@@ -87,21 +87,6 @@ impl ServerSettings {
     }
 }
 
-/// Problems and weak settings, one sentence each, with the remedy.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct WalAdvice {
-    /// Problems that need attention now.
-    pub attention: Vec<String>,
-    /// Guarantees that are weaker than they could be, because of how the server is set up.
-    pub weaker: Vec<String>,
-}
-
-impl From<Advice> for WalAdvice {
-    fn from(Advice { attention, weaker }: Advice) -> Self {
-        Self { attention: Notice::into_texts(attention), weaker: Notice::into_texts(weaker) }
-    }
-}
-
 impl PostgresWal {
     /// Returns advice based on a report and, if known, on the time until the slot is lost
     /// ([`WalReport::lost_in`]). For an adopted table it also lists the weaker guarantees.
@@ -111,15 +96,7 @@ impl PostgresWal {
     ///
     /// # Cancellation
     /// Safe: it changes nothing.
-    pub async fn advice(&self, report: &WalReport, lost_in: Option<Duration>) -> Result<WalAdvice> {
-        self.advise(report, lost_in).await.map(WalAdvice::from)
-    }
-
-    pub(crate) async fn advise(
-        &self,
-        report: &WalReport,
-        lost_in: Option<Duration>,
-    ) -> Result<Advice> {
+    pub async fn advice(&self, report: &WalReport, lost_in: Option<Duration>) -> Result<Advice> {
         let store = &self.wal.store;
         let sql = store.names().fill(&format!("SELECT {UNLOGGED}{SETTINGS}"));
         let params = [(&self.slot() as _, Type::TEXT)];
@@ -149,17 +126,26 @@ impl PostgresWal {
         let functions: &str = row.cell(0)?;
         let grant = format!("GRANT EXECUTE ON FUNCTION {functions} TO {}", row.cell::<&str>(1)?);
         if row.cell(2)? {
-            advice.weaker.push(codes::WAL_FORGED_MESSAGES.notice(format!(
-                "PUBLIC may emit messages, so every role that can connect can forge events; as a \
-                 superuser in this database run: {grant}; REVOKE EXECUTE ON FUNCTION {functions} \
-                 FROM PUBLIC"
-            )));
+            advice.weaker.push(
+                codes::WAL_FORGED_MESSAGES
+                    .notice(
+                        "PUBLIC may emit messages, so every role that can connect can forge events",
+                    )
+                    .with_remedy(format!(
+                        "as a superuser in this database run: {grant}; REVOKE EXECUTE ON FUNCTION \
+                         {functions} FROM PUBLIC"
+                    )),
+            );
         }
         if !row.cell::<bool>(3)? {
-            advice.attention.push(codes::WAL_EMIT_RIGHT.notice(format!(
-                "the function emit() fails, because its owner may not call \
-                 pg_logical_emit_message; as a superuser in this database run: {grant}"
-            )));
+            advice.attention.push(
+                codes::WAL_EMIT_RIGHT
+                    .notice(
+                        "the function emit() fails, because its owner may not call \
+                         pg_logical_emit_message",
+                    )
+                    .with_remedy(format!("as a superuser in this database run: {grant}")),
+            );
         }
         Ok(())
     }
@@ -181,28 +167,37 @@ impl AdviceBuilder<'_> {
         if self.halts {
             // With `recover = "halt"`, a consumer that the slot has passed gets no events. That is
             // a problem, so it must not get the code `SLOT_PASSED`, which is only a warning.
-            found.extend(self.describe_passed_consumers().map(Notice::from));
+            found.extend(self.describe_passed_consumers(None));
         }
         // The forecast assumes that nobody reads, so it says nothing about a slot that keeps up.
         let is_behind = self.report.retained_bytes > self.report.safe_bytes.map(|safe| safe / 9);
         if self.report.wal_status.as_deref() == Some("unreserved") {
-            found.push(codes::SLOT_HEAD_ROOM.notice(format!(
-                "replication slot {} is about to be lost: it holds more log than \
-                 max_slot_wal_keep_size ({}); start the relay, or raise that setting",
-                self.slot, self.found.keep
-            )));
+            found.push(
+                codes::SLOT_HEAD_ROOM
+                    .notice(format!(
+                        "replication slot {} is about to be lost: it holds more log than \
+                         max_slot_wal_keep_size ({})",
+                        self.slot, self.found.keep
+                    ))
+                    .with_remedy("start the relay, or raise that setting"),
+            );
         } else if let Some(left) = self.lost_in.filter(|left| is_behind && *left < SOON) {
-            found.push(codes::SLOT_HEAD_ROOM.notice(format!(
-                "replication slot {} will be lost in about {} min at the current write rate, when \
-                 it exceeds max_slot_wal_keep_size ({}); start the relay, find out why it is \
-                 behind, or raise that setting",
-                self.slot,
-                left.as_secs() / 60,
-                self.found.keep
-            )));
+            found.push(
+                codes::SLOT_HEAD_ROOM
+                    .notice(format!(
+                        "replication slot {} will be lost in about {} min at the current write \
+                         rate, when it exceeds max_slot_wal_keep_size ({})",
+                        self.slot,
+                        left.as_secs() / 60,
+                        self.found.keep
+                    ))
+                    .with_remedy(
+                        "start the relay, find out why it is behind, or raise that setting",
+                    ),
+            );
         }
         if let Some(tables) = &self.found.unlogged {
-            found.push(codes::WAL_UNLOGGED.notice(describe_unlogged(tables)));
+            found.push(describe_unlogged(tables));
         }
         found
     }
@@ -210,37 +205,48 @@ impl AdviceBuilder<'_> {
     /// Describes why the slot can't be read, if that is so.
     fn describe_unreadable_slot(&self) -> Option<Notice> {
         let slot = self.slot;
-        let next = if self.reads_messages {
-            "its unread messages are lost, and each sink halts; to start again, see \
-             docs/stores/postgres-slots.md"
+        let (effect, remedy) = if self.reads_messages {
+            (
+                "its unread messages are lost, and each sink halts",
+                "to start again, see docs/stores/postgres-slots.md",
+            )
         } else if self.halts {
-            "the relay does not deliver the missing events while recover = \"halt\"; to deliver \
-             them, set recover = \"auto\" and restart the relay"
+            (
+                "the relay does not deliver the missing events while recover = \"halt\"",
+                "to deliver them, set recover = \"auto\" and restart the relay",
+            )
         } else {
-            "the relay recreates the slot and reads the missing events from the table"
+            ("the relay recreates the slot and reads the missing events from the table", "")
+        };
+        let describe_loss = |state: &str| {
+            let problem = format!("replication slot {slot} is {state}; {effect}");
+            codes::SLOT_LOST.notice(problem).with_remedy(remedy)
         };
         let known = !self.report.consumers.is_empty();
         match &self.report.slot {
             SlotStatus::Active(_) | SlotStatus::Idle => None,
             SlotStatus::Missing | SlotStatus::Forming if self.found.is_starting => None,
-            SlotStatus::Missing => known.then(|| {
-                codes::SLOT_LOST.notice(format!("replication slot {slot} is gone; {next}"))
-            }),
-            SlotStatus::Lost(why) => Some(
-                codes::SLOT_LOST.notice(format!("replication slot {slot} is lost ({why}); {next}")),
+            SlotStatus::Missing => known.then(|| describe_loss("gone")),
+            SlotStatus::Lost(why) => Some(describe_loss(&format!("lost ({why})"))),
+            SlotStatus::Forming => Some(
+                codes::SLOT_FORMING
+                    .notice(format!(
+                        "replication slot {slot} is being created and waits for older open \
+                         transactions in all databases of the server"
+                    ))
+                    .with_remedy("find them in pg_stat_activity, ordered by xact_start"),
             ),
-            SlotStatus::Forming => Some(codes::SLOT_FORMING.notice(format!(
-                "replication slot {slot} is being created and waits for older open transactions \
-                 in all databases of the server; find them in pg_stat_activity, ordered by \
-                 xact_start"
-            ))),
-            SlotStatus::Foreign(text) => Some(codes::SLOT_FOREIGN.notice(text)),
+            SlotStatus::Foreign(why) => Some(
+                codes::SLOT_FOREIGN
+                    .notice(why.problem())
+                    .with_remedy(why.remedy().unwrap_or_default()),
+            ),
         }
     }
 
     /// Describes the consumers whose next events the slot no longer has. Without a usable slot it
     /// returns `None`, because that is reported separately.
-    fn describe_passed_consumers(&self) -> Option<String> {
+    fn describe_passed_consumers(&self, code: Option<&'static Code>) -> Option<Notice> {
         if !matches!(self.report.slot, SlotStatus::Active(_) | SlotStatus::Idle) {
             return None;
         }
@@ -249,27 +255,39 @@ impl AdviceBuilder<'_> {
             passed.map(|one| format!("{:?} at {}", one.consumer.as_str(), one.place)).collect();
         let names = (!names.is_empty()).then(|| names.join(" and "))?;
         if self.reads_messages {
-            return Some(format!(
-                "the next messages for {names} are no longer in the slot, and no table has them; \
-                 if a sink halts, see docs/stores/postgres-slots.md"
-            ));
+            return Some(
+                Notice::new(
+                    code,
+                    format!(
+                        "the next messages for {names} are no longer in the slot, and no table has \
+                         them"
+                    ),
+                )
+                .with_remedy("if a sink halts, see docs/stores/postgres-slots.md"),
+            );
         }
         let next = if self.halts {
             "to allow that, set recover = \"auto\" instead of \"halt\" and restart the relay"
         } else {
             "the relay does that automatically, in the table's order"
         };
-        Some(format!(
-            "the next events for {names} are no longer in the slot and must be read from the \
-             table; {next}"
-        ))
+        Some(
+            Notice::new(
+                code,
+                format!(
+                    "the next events for {names} are no longer in the slot and must be read from \
+                     the table"
+                ),
+            )
+            .with_remedy(next),
+        )
     }
 
     fn list_warnings(&self) -> Vec<Notice> {
         let Self { slot, found: settings, .. } = self;
         let mut found = Vec::new();
         if !self.halts {
-            found.extend(self.describe_passed_consumers().map(|it| codes::SLOT_PASSED.notice(it)));
+            found.extend(self.describe_passed_consumers(Some(codes::SLOT_PASSED)));
         }
         let after_loss = if self.reads_messages {
             "unread messages are lost"
@@ -277,16 +295,26 @@ impl AdviceBuilder<'_> {
             "the relay must catch up from the table"
         };
         if settings.keep == "-1" {
-            found.push(codes::WAL_KEEP_SIZE.notice(format!(
-                "max_slot_wal_keep_size is -1, so WAL can fill the server's disk while no relay \
-                 reads; give that parameter a limit. If the slot exceeds the limit, {after_loss}"
-            )));
+            found.push(
+                codes::WAL_KEEP_SIZE
+                    .notice(
+                        "max_slot_wal_keep_size is -1, so WAL can fill the server's disk while no \
+                         relay reads",
+                    )
+                    .with_remedy(format!(
+                        "give that parameter a limit. If the slot exceeds the limit, {after_loss}"
+                    )),
+            );
         }
         if settings.sender_timeout == "0" {
-            found.push(codes::WAL_SENDER_TIMEOUT.notice(
-                "wal_sender_timeout is 0: if a relay's host dies, its slot stays in use until TCP \
-                 times out; set it, for example to the default of 60s",
-            ));
+            found.push(
+                codes::WAL_SENDER_TIMEOUT
+                    .notice(
+                        "wal_sender_timeout is 0: if a relay's host dies, its slot stays in use \
+                         until TCP times out",
+                    )
+                    .with_remedy("set it, for example to the default of 60s"),
+            );
         }
         if let Some(timeout) = &settings.idle_timeout {
             found.push(codes::SLOT_IDLE_TIMEOUT.notice(format!(
@@ -295,27 +323,41 @@ impl AdviceBuilder<'_> {
             )));
         }
         if settings.standbys && settings.failover == Some(false) {
-            found.push(codes::SLOT_FAILOVER.notice(format!(
-                "replication slot {slot} is not synchronized to the standbys, so {after_loss} \
-                 after a failover; stop the relay, connect with psql \
-                 and replication=database in the URL, and run ALTER_REPLICATION_SLOT {slot} \
-                 (FAILOVER true)"
-            )));
+            found.push(
+                codes::SLOT_FAILOVER
+                    .notice(format!(
+                        "replication slot {slot} is not synchronized to the standbys, so \
+                         {after_loss} after a failover"
+                    ))
+                    .with_remedy(format!(
+                        "stop the relay, connect with psql and replication=database in the URL, \
+                         and run ALTER_REPLICATION_SLOT {slot} (FAILOVER true)"
+                    )),
+            );
         }
         let unsynchronized = settings.synchronized.as_deref() == Some("");
         if settings.standbys && settings.failover == Some(true) && unsynchronized {
-            found.push(codes::SLOT_FAILOVER.notice(
-                "synchronized_standby_slots is empty, so a failover can lose rows whose events \
-                 were already sent; list the standbys' physical slots in that setting",
-            ));
+            found.push(
+                codes::SLOT_FAILOVER
+                    .notice(
+                        "synchronized_standby_slots is empty, so a failover can lose rows whose \
+                         events were already sent",
+                    )
+                    .with_remedy("list the standbys' physical slots in that setting"),
+            );
         }
         if let Some(times) = settings.spill_txns {
-            found.push(codes::WAL_SPILLS.notice(format!(
-                "the server has spilled {times} transactions to disk because they exceeded \
-                 logical_decoding_work_mem ({}); raise it for the relay's role: ALTER ROLE … \
-                 SET logical_decoding_work_mem",
-                settings.work_mem
-            )));
+            found.push(
+                codes::WAL_SPILLS
+                    .notice(format!(
+                        "the server has spilled {times} transactions to disk because they exceeded \
+                         logical_decoding_work_mem ({})",
+                        settings.work_mem
+                    ))
+                    .with_remedy(
+                        "raise it for the relay's role: ALTER ROLE … SET logical_decoding_work_mem",
+                    ),
+            );
         }
         found
     }

@@ -553,7 +553,8 @@ impl SnapshotScan<'_> {
 
     fn begin_event(&mut self, row: &Row) -> Result<RowEvent> {
         self.position.ordinal = self.position.ordinal.checked_add(1).ok_or_else(|| {
-            Error::permanent("the outbox has too many rows for one catch-up; prune it")
+            Error::permanent("the outbox has too many rows for one catch-up")
+                .with_remedy("prune it")
         })?;
         let at: SystemTime = row.cell(2)?;
         let millis = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();

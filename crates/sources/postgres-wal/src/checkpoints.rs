@@ -243,9 +243,9 @@ pub(crate) async fn load(store: &Database, consumer: &ConsumerName) -> Result<De
     rows.first().map_or_else(|| Ok(DeliveryState::default()), read_delivered)
 }
 
-/// Stores `write` atomically, and adds `tally` and `filtered` to the consumer's counts of events,
-/// unless the checkpoint was already at that position. `from` is the last checkpoint that this
-/// process knows to be stored.
+/// Stores `write` atomically, and adds `tally` to the consumer's counts of events, unless the
+/// checkpoint was already at that position. `from` is the last checkpoint that this process knows
+/// to be stored.
 ///
 /// # Errors
 /// `Fenced` if the lease was taken over, or the position is from another copy of this database.
@@ -261,7 +261,6 @@ pub(crate) async fn advance(
     from: Option<WalPosition>,
     write: &CheckpointWrite,
     tally: Tally,
-    filtered: u64,
 ) -> Result<()> {
     // On the move to a new cluster after a dump, `from` is not checked: an earlier attempt with an
     // unknown outcome may have replaced it.
@@ -297,7 +296,7 @@ pub(crate) async fn advance(
         (&baseline.map(|baseline| baseline.restored_seq), Type::INT8),
         (&catch_up.map(|one| one.restored_seq), Type::INT8),
         (&from, Type::BYTEA),
-        (&to_i64(filtered), Type::INT8),
+        (&to_i64(tally.filtered), Type::INT8),
     ];
     let rows = store.query_under("move the checkpoint", lease, ADVANCE, &params).await?;
     let row = only_row(&rows)?;
@@ -312,9 +311,9 @@ pub(crate) async fn advance(
     }
     if write.stores_partial && row.cell::<i64>(3)? == 0 {
         return Err(Error::corrupt(format!(
-            "consumer {consumer} has no row in the table `wal_base`; check whether Postrider's \
-             tables were changed by hand"
-        )));
+            "consumer {consumer} has no row in the table `wal_base`"
+        ))
+        .with_remedy("check whether Postrider's tables were changed by hand"));
     }
     Ok(())
 }

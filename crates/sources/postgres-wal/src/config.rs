@@ -38,8 +38,8 @@ choices!(Recover { Auto = "auto", Halt = "halt" });
 pub struct WalConfig {
     /// The name of the replication slot, in lower-case letters, digits and `_`. The first run
     /// creates the slot. Each outbox needs its own. The default is `postrider_`, the outbox's name,
-    /// `_db` and the database's OID. An outbox from before schema version 20 keeps its name without
-    /// the last two parts.
+    /// `_db` and the database's OID. An outbox that already uses the name without the last two
+    /// parts keeps it.
     pub slot: String,
     /// The publication, which `init` creates; by default `postrider_` and the outbox's name.
     pub publication: String,

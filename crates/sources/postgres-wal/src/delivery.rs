@@ -534,8 +534,9 @@ fn check_baseline(baseline: Option<&Baseline>, to: WalPosition) -> Result<&Basel
     baseline.filter(|baseline| baseline.system == to.system).ok_or_else(|| {
         Error::permanent(
             "internal error: the log was read before the relay knew which transactions had \
-             committed; please report this",
+             committed",
         )
+        .with_remedy("please report this")
     })
 }
 

@@ -453,7 +453,7 @@ impl HubState {
         match &self.problem {
             Some((number, kind, notice)) if *number > reader.last_problem => {
                 reader.last_problem = *number;
-                Err(Error::new(*kind, notice.text.clone()).with_code(notice.code))
+                Err(notice.to_error(*kind))
             }
             _ => Ok(()),
         }

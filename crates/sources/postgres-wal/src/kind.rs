@@ -93,32 +93,37 @@ impl SourceAdapter for WalKind {
         config.log.check(&config.database.outbox)
     }
 
-    fn check_start(&self, from: Option<&StartFrom>) -> Result<(), &'static str> {
-        Err(match from {
-            Some(StartFrom::Oldest | StartFrom::Now) => return Ok(()),
-            None => {
-                "is missing; with kind = \"postgres-wal\" each sink needs a starting point: set \
-                 from = \"oldest\" (all events in the outbox) or from = \"now\""
-            }
-            Some(StartFrom::Time(_)) => {
-                "is a time, which postgres-wal does not support; use \"oldest\" or \"now\""
-            }
-            Some(StartFrom::After(_)) => {
-                "is a position, which postgres-wal does not support; use \"oldest\" or \"now\""
-            }
-        })
+    fn check_start(&self, from: Option<&StartFrom>) -> Result<()> {
+        let refuse = |what: &str| {
+            Error::unsupported(format!("is {what}, which postgres-wal does not support"))
+                .with_remedy("use \"oldest\" or \"now\"")
+        };
+        match from {
+            Some(StartFrom::Oldest | StartFrom::Now) => Ok(()),
+            None => Err(Error::permanent("is missing").with_remedy(
+                "with kind = \"postgres-wal\" each sink needs a starting point: set from = \
+                 \"oldest\" (all events in the outbox) or from = \"now\"",
+            )),
+            Some(StartFrom::Time(_)) => Err(refuse("a time")),
+            Some(StartFrom::After(_)) => Err(refuse("a position")),
+        }
     }
 
-    fn check_serve(&self, section: &Section, keeps_cursors: bool) -> Result<(), &'static str> {
+    fn check_serve(&self, section: &Section, keeps_cursors: bool) -> Result<()> {
         if WalSource::read(section).log.messages.is_some() {
-            return Err(
-                "the HTTP feed reads only the outbox table, so it cannot serve events that \
-                 are written as WAL messages; append to the table, or remove [serve]",
-            );
+            return Err(Error::unsupported(
+                "the HTTP feed reads only the outbox table, so it cannot serve events that are \
+                 written as WAL messages",
+            )
+            .with_remedy("append to the table, or remove [serve]"));
         }
         if keeps_cursors {
-            return Err("keep_cursor does not work with kind = \"postgres-wal\"; run postrider \
-                        serve with a second file that has kind = \"postgres-feed\"");
+            return Err(Error::unsupported(
+                "keep_cursor does not work with kind = \"postgres-wal\"",
+            )
+            .with_remedy(
+                "run postrider serve with a second file that has kind = \"postgres-feed\"",
+            ));
         }
         Ok(())
     }
@@ -194,12 +199,12 @@ impl SourceAdapter for WalKind {
         }
         let watch = Arc::new(SlotMonitor { wal: wal.clone(), seen: Mutex::default() });
         let log = Some(Arc::clone(&watch) as _);
-        let opened = wrap_store(store, opening, move |store| {
+        let opened = wrap_store(store, opening, move |store, scope| {
             let watch = Arc::clone(&watch);
             async move {
                 let (report, lost_in) = watch.read_report().await?;
-                let of_log = watch.wal.advise(&report, lost_in).await?;
-                let mut advice = collect_advice(&store, of_log.weaker, payload).await?;
+                let of_log = watch.wal.advice(&report, lost_in).await?;
+                let mut advice = collect_advice(&store, of_log.weaker, payload, scope).await?;
                 advice.attention.extend(of_log.attention);
                 let own = [watch.wal.slot().to_owned()];
                 advice.attention.extend(list_unused_slots(&store, &own).await?);
@@ -302,15 +307,19 @@ impl SlotMonitor {
 pub fn describe_slot(slot: &SlotStatus) -> (Option<i32>, Option<String>) {
     match slot {
         SlotStatus::Active(pid) => (Some(*pid), None),
-        SlotStatus::Lost(text) | SlotStatus::Foreign(text) => (None, Some(text.clone())),
+        SlotStatus::Lost(why) => (None, Some(why.clone())),
+        SlotStatus::Foreign(why) => (None, Some(why.to_string())),
         _ => (None, None),
     }
 }
 
 fn describe_problem(mirror: &MirrorReport) -> Option<Notice> {
     let why = mirror.trouble.as_ref()?;
-    let text = format!("mirror {} ({}) can't be read or written: {why}", mirror.name, mirror.place);
-    Some(codes::WAL_MIRROR.notice(text))
+    let (name, place) = (&mirror.name, &mirror.place);
+    let mut notice =
+        why.clone().prefixed(&format!("mirror {name} ({place}) can't be read or written: "));
+    notice.code = Some(codes::WAL_MIRROR);
+    Some(notice)
 }
 
 #[async_trait]
@@ -339,7 +348,8 @@ impl Log for SlotMonitor {
                 age: one.age,
             });
             let consumers = consumers.collect();
-            LogMirror { name: report.name, place: report.place, consumers, problem: report.trouble }
+            let problem = report.trouble.map(String::from);
+            LogMirror { name: report.name, place: report.place, consumers, problem }
         };
         self.wal.mirrors().await.into_iter().map(convert).collect()
     }

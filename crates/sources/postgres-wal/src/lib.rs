@@ -9,7 +9,6 @@ mod catch_up;
 mod checkpoints;
 mod chunk_builder;
 pub mod codes;
-mod compat;
 mod config;
 mod counts;
 mod delivery;
@@ -39,7 +38,6 @@ mod store;
 mod time_zone;
 mod xids;
 
-pub use advice::WalAdvice;
 pub use config::{MAX_SLOT_NAME_BYTES, MirrorTarget, MirrorTargets, Recover, WalConfig};
 pub use counts::WalCounts;
 pub use mirror::{MirrorReport, MirrorState, MirroredConsumer};
@@ -47,7 +45,3 @@ pub use remove::prepare_removal;
 pub use report::{SlotStatus, WalConsumer, WalReport};
 pub use setup::wal_schema_sql;
 pub use source::PostgresWal;
-
-/// The former name of [`SlotStatus`].
-#[deprecated(note = "renamed to `SlotStatus`")]
-pub type SlotStanding = SlotStatus;

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use postrider_core::{Backoff, ConsumerName, Error, ErrorKind, HeldLease, Result, Retry};
+use postrider_core::{Backoff, ConsumerName, Error, ErrorKind, HeldLease, Notice, Result, Retry};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use uuid::Uuid;
@@ -98,7 +98,7 @@ struct Mirror {
     other_tags: Vec<String>,
     consumers: Mutex<HashMap<ConsumerName, ConsumerState>>,
     /// Why the last check or write of the mirror's file or database failed.
-    failure: Mutex<Option<String>>,
+    failure: Mutex<Option<Notice>>,
     changed: Notify,
     /// Held during each write, so that writes do not overlap.
     writing: tokio::sync::Mutex<()>,
@@ -132,7 +132,7 @@ impl Mirror {
         self.consumers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn failure(&self) -> MutexGuard<'_, Option<String>> {
+    fn failure(&self) -> MutexGuard<'_, Option<Notice>> {
         self.failure.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -143,7 +143,7 @@ impl Mirror {
     /// Records the outcome of an access to the mirror's file or database. After a failure,
     /// [`serve`] checks it again.
     fn record(&self, outcome: &Result<()>) {
-        *self.failure() = outcome.as_ref().err().map(Error::chain);
+        *self.failure() = outcome.as_ref().err().map(Error::to_notice);
         self.changed.notify_one();
     }
 
@@ -214,7 +214,7 @@ impl Mirror {
             }
             let pending = with_timeout(self.seal_due(wal)).await?;
             let written = self.put(&pending).await;
-            written.inspect_err(|error| *self.failure() = Some(error.chain()))
+            written.inspect_err(|error| *self.failure() = Some(error.to_notice()))
         })
     }
 

@@ -228,19 +228,21 @@ impl WalReader {
         let reads_messages = self.wal.options.messages.is_some();
         if self.is_known && reads_messages {
             return Err(Error::corrupt(format!(
-                "messages for {0} after {1} were lost ({gap}); to accept the loss, run {2} and \
-                 start with from = \"now\"",
-                self.consumer,
-                self.position.lsn,
+                "messages for {} after {} were lost ({gap})",
+                self.consumer, self.position.lsn
+            ))
+            .with_remedy(format!(
+                "to accept the loss, run {} and start with from = \"now\"",
                 format_removal(&self.consumer, &self.wal.selection)
             )));
         }
         if !self.may_catch_up() {
             return Err(Error::unsupported(format!(
                 "reading has halted for {} (recover = \"halt\"): {gap}. The events are still in \
-                 the outbox; to deliver them, set recover = \"auto\" in [source] and restart",
+                 the outbox",
                 self.consumer
-            )));
+            ))
+            .with_remedy("to deliver them, set recover = \"auto\" in [source] and restart"));
         }
         let table = session.table;
         let scope = if reads_messages {

@@ -33,8 +33,8 @@ pub enum SlotStatus {
     Forming,
     /// The server has invalidated the slot. The text gives the reason.
     Lost(String),
-    /// The slot belongs to another program. The text gives the reason and the remedy.
-    Foreign(String),
+    /// The slot belongs to another program. The notice gives the reason and the remedy.
+    Foreign(Notice),
 }
 
 impl SlotStatus {
@@ -171,7 +171,7 @@ impl From<SlotState> for SlotStatus {
             SlotState::Ready { reader: Some(pid), .. } => Self::Active(pid),
             SlotState::Ready { reader: None, .. } => Self::Idle,
             SlotState::Lost(why) => Self::Lost(why),
-            SlotState::Foreign(text) => Self::Foreign(text),
+            SlotState::Foreign(why) => Self::Foreign(why),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The prerequisites for reading the log, which `init` creates and `run` checks.
 
-use postrider_core::{Error, Result};
+use postrider_core::{Error, ErrorKind, Notice, Result};
 use postrider_postgres_replication::Walsender;
 use postrider_postgres_session::log::{SlotState, read_slot_state};
 use postrider_postgres_session::{ReadCell, only_row};
@@ -95,8 +95,8 @@ impl PostgresWal {
         }
         let slot = self.wal.slot.choose(&self.wal.store).await?;
         match read_slot_state(connections, slot).await? {
-            SlotState::Foreign(text) => {
-                return Err(Error::unsupported(text).with_code(codes::SLOT_FOREIGN));
+            SlotState::Foreign(why) => {
+                return Err(why.to_error(ErrorKind::Unsupported).with_code(codes::SLOT_FOREIGN));
             }
             SlotState::Missing if !room => {
                 return Err(Error::permanent("all replication slots of the server are in use")
@@ -124,16 +124,15 @@ impl Wal {
         let row = only_row(&rows)?;
         match row.cell::<Option<&str>>(0)? {
             None => row.cell(1),
-            Some(tables) => {
-                Err(Error::permanent(describe_unlogged(tables)).with_code(codes::WAL_UNLOGGED))
-            }
+            Some(tables) => Err(describe_unlogged(tables).to_error(ErrorKind::Permanent)),
         }
     }
 }
 
-pub(crate) fn describe_unlogged(tables: &str) -> String {
-    format!(
-        "events in {tables} are not written to the log, because these tables are UNLOGGED; run \
-         ALTER TABLE … SET LOGGED for each"
-    )
+pub(crate) fn describe_unlogged(tables: &str) -> Notice {
+    codes::WAL_UNLOGGED
+        .notice(format!(
+            "events in {tables} are not written to the log, because these tables are UNLOGGED"
+        ))
+        .with_remedy("run ALTER TABLE … SET LOGGED for each")
 }

@@ -259,7 +259,7 @@ impl Wal {
 /// fixed. A new reader would start at the checkpoint and repeat the events in flight.
 pub(crate) fn allow_retry(error: Error) -> Error {
     if error.kind() == ErrorKind::Permanent {
-        Error::transient(error.chain()).with_code(error.code())
+        error.to_notice().to_error(ErrorKind::Transient)
     } else {
         error
     }

@@ -18,8 +18,8 @@ use crate::{MAX_SLOT_NAME_BYTES, WalConfig};
 const MAX_STEM_BYTES: usize = MAX_SLOT_NAME_BYTES - 13;
 
 /// Chooses the slot's name: the plain name `$1`, such as `postrider_outbox`, or `$2` followed by
-/// `_db` and the database's OID. An outbox from before schema version 20 keeps the plain name even
-/// while its slot is lost, because older relays know no other name.
+/// `_db` and the database's OID. An outbox that was installed with a schema version below 20 keeps
+/// the plain name even while its slot is lost, so that the name never depends on the slot's state.
 const CHOOSE: &str = " AS suffix)
     SELECT CASE
         WHEN EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $2 || suffix)

@@ -25,8 +25,8 @@ use crate::shared::{SharedTracker, Wal};
 use crate::slot_name::SlotName;
 use crate::{WalConfig, checkpoints, counts, session};
 
-/// A source that reads an outbox from the write-ahead log. It also stores the relay's leases,
-/// checkpoints and dead letters.
+/// A source that reads an outbox from the write-ahead log. It also stores the relay's checkpoints;
+/// see [`relay_store`](Self::relay_store).
 #[derive(Clone)]
 pub struct PostgresWal {
     pub(crate) wal: Arc<Wal>,

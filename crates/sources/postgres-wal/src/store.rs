@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_core::{
-    Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Error, HeldLease, PartitionId,
-    Position, Pruned, PruningDelay, RelayStore, Result, Retention, RetentionPolicy, Successor,
-    Tally,
+    Advance, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Error, HeldLease,
+    PartitionId, Position, Pruned, PruningDelay, RelayStore, Result, Retention, RetentionPolicy,
+    Successor, Tally,
 };
 use postrider_postgres_session::log::WalPosition;
 use tokio::time::{sleep, timeout};
@@ -48,17 +48,6 @@ impl Checkpoints for PostgresWal {
         to: &Position,
         tally: Tally,
     ) -> Result<()> {
-        self.advance_filtered(lease, consumer, to, tally, 0).await
-    }
-
-    async fn advance_filtered(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        to: &Position,
-        tally: Tally,
-        filtered: u64,
-    ) -> Result<()> {
         let to = WalPosition::decode(to)?;
         let tracker = self.wal.trackers().get(consumer).map(Arc::clone).ok_or_else(|| {
             Error::permanent(format!(
@@ -69,7 +58,7 @@ impl Checkpoints for PostgresWal {
         let store = &self.wal.store;
         let adoption = tracker.lock().plan_adoption();
         for write in &adoption {
-            checkpoints::advance(store, lease, consumer, None, write, Tally::default(), 0).await?;
+            checkpoints::advance(store, lease, consumer, None, write, Tally::default()).await?;
         }
         if !adoption.is_empty() {
             tracker.lock().finish_adoption();
@@ -79,12 +68,26 @@ impl Checkpoints for PostgresWal {
         // `to` already.
         if adoption.is_empty() || from.is_none_or(|from| from.key() != to.key()) {
             let write = tracker.lock().plan(to)?;
-            checkpoints::advance(store, lease, consumer, from, &write, tally, filtered).await?;
+            checkpoints::advance(store, lease, consumer, from, &write, tally).await?;
             tracker.lock().apply(write);
         }
         tracker.written.notify_waiters();
         self.mirrors.record_checkpoint(consumer, &tracker, lease);
         Ok(())
+    }
+
+    /// The log has one partition, so there is nothing to combine. The store's own method would move
+    /// the checkpoint without the record of which rows are delivered.
+    async fn advance_together(&self, _: &ConsumerName, _: &[Advance]) -> Result<Vec<PartitionId>> {
+        Ok(Vec::new())
+    }
+
+    async fn list_losses(&self) -> Result<Vec<String>> {
+        self.store().list_losses().await
+    }
+
+    async fn clear_losses(&self, consumer: &ConsumerName) -> Result<bool> {
+        self.store().clear_losses(consumer).await
     }
 
     async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {
@@ -146,6 +149,13 @@ impl Retention for PostgresWal {
         mark_copied_checkpoints(&self.wal.store).await?;
         self.wal.store.tick().await?;
         self.store().prune(lease, policy).await
+    }
+
+    /// The store's own method would miss the rows that have no tick yet, so this does a dry run of
+    /// `prune`.
+    async fn has_prunable(&self, keep: Duration) -> Result<bool> {
+        let policy = RetentionPolicy { keep, batch: 1, dry_run: true };
+        Ok(self.prune(None, &policy).await?.events > 0)
     }
 
     fn explain_delay(&self) -> Option<PruningDelay> {

@@ -8,7 +8,7 @@ mod compiler;
 mod predicate;
 mod statement;
 
-use postrider_core::Result;
+use postrider_core::{Notice, Result};
 use postrider_postgres_replication::pgoutput::{Column, Relation};
 use postrider_postgres_session::{Connections, Param, ReadCell, only_row};
 use tokio_postgres::types::Type;
@@ -107,28 +107,35 @@ pub(crate) async fn find_problem(
     connections: &Connections,
     info: &TableInfo,
     rule: &TableConfig,
-) -> Result<Option<String>> {
+) -> Result<Option<Notice>> {
     let Some(condition) = &rule.filter else { return Ok(None) };
     let mut state = FilterState::default();
     state.bind(Some(condition), &info.columns);
     let predicate = match compile_present(connections, (rule, &state), info).await? {
         Ok(predicate) => predicate,
         Err(reason) => {
-            return Ok(Some(format!(
-                "its filter {condition:?} is refused: {reason}; correct `filter` in the \
-                 [[source.table]] named {:?}",
-                rule.name
-            )));
+            return Ok(Some(
+                Notice::new(None, format!("its filter {condition:?} is refused: {reason}"))
+                    .with_remedy(format!(
+                        "correct `filter` in the [[source.table]] named {:?}",
+                        rule.name
+                    )),
+            ));
         }
     };
     let needs_old_row = info.has_identity && !info.is_full && has_old_rows(rule);
     let mut used = predicate.indexes.iter().filter_map(|index| info.columns.get(*index));
     let outside = used.find(|column| needs_old_row && !info.is_key(&column.name));
     let Some(column) = outside else { return Ok(None) };
-    Ok(Some(format!(
-        "its filter uses column {:?}, which is not in its replica identity, so the log does not \
-         show whether an updated or deleted row met the filter; {}",
-        column.name,
-        advise_full_identity(info)
-    )))
+    Ok(Some(
+        Notice::new(
+            None,
+            format!(
+                "its filter uses column {:?}, which is not in its replica identity, so the log \
+                 does not show whether an updated or deleted row met the filter",
+                column.name
+            ),
+        )
+        .with_remedy(advise_full_identity(info)),
+    ))
 }

@@ -23,9 +23,8 @@ const SERVER_TROUBLE: [&str; 8] = ["080", "25", "40", "53", "55", "57", "58", "X
 /// Returns why the server refused the condition. Fails if the statement only timed out.
 pub(super) fn describe_refusal(error: &DbError) -> Result<String> {
     if *error.code() == SqlState::QUERY_CANCELED {
-        return Err(Error::transient(format!(
-            "{ACTION}: the statement timed out; simplify `filter`, or raise statement_timeout"
-        )));
+        return Err(Error::transient(format!("{ACTION}: the statement timed out"))
+            .with_remedy("simplify `filter`, or raise statement_timeout"));
     }
     Ok(if *error.code() == SqlState::SYNTAX_ERROR {
         format!("it is not one SQL expression ({})", error.message())

@@ -77,10 +77,12 @@ impl BlockedTable {
         } else {
             ""
         };
-        codes::TABLES_BLOCKED.notice(format!(
-            "PostgreSQL refuses updates and deletes of the published table {table:?}, because \
-             {cause}; as the owner, run {statement}{rest}"
-        ))
+        codes::TABLES_BLOCKED
+            .notice(format!(
+                "PostgreSQL refuses updates and deletes of the published table {table:?}, because \
+                 {cause}"
+            ))
+            .with_remedy(format!("as the owner, run {statement}{rest}"))
     }
 }
 

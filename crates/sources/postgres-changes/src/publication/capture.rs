@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use postrider_core::{DutyTurn, Error, Result};
+use postrider_core::{DutyTurn, Error, ErrorKind, Result};
 use postrider_postgres_session::{ReadCell, only_row};
 use tokio::time::{Instant, sleep};
 
@@ -107,7 +107,7 @@ pub(crate) async fn check_done(shared: &SharedState) -> Result<DutyTurn> {
         }
     }
     match selection.list_uncaptured(shared, &rules).await?.pop() {
-        Some(table) => Err(Error::permanent(table.problem.text).with_code(table.problem.code)),
+        Some(table) => Err(table.problem.to_error(ErrorKind::Permanent)),
         None => Ok(DutyTurn::Done),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use postrider_core::{Error, Result};
+use postrider_core::{ErrorKind, Notice, Result};
 
 use crate::catalog::{self, history};
 use crate::config::{TableConfig, TableConfigs};
@@ -10,8 +10,10 @@ use crate::edition::Edition;
 use crate::publication::key_advice::Partitions;
 use crate::publication::matched::{MatchedTable, describe_withheld};
 use crate::publication::member::{self, PresentMember};
-use crate::publication::selection::{self, ChosenTable, UncapturedKind, UncapturedTable};
-use crate::publication::{PublicationInfo, former_relays, held_back, read_publications};
+use crate::publication::selection::{
+    self, ChosenTable, UncapturedKind, UncapturedTable, unfit_error,
+};
+use crate::publication::{PublicationInfo, held_back, read_publications};
 use crate::shared::{RuleContext, SharedState};
 use crate::{codes, filter};
 
@@ -36,7 +38,6 @@ pub(crate) struct Selection {
     pub(super) present: HashMap<u32, Vec<PresentMember>>,
     pub(super) publications: Vec<PublicationInfo>,
     pub(super) version: i32,
-    pub(super) has_former_relay: bool,
     pub(super) edition: Edition,
 }
 
@@ -63,18 +64,13 @@ impl Selection {
         };
         let mut all = self.refused.clone();
         for (table, reason) in unpublished {
-            let text = match reason {
-                Some(reason) => format!(
-                    "{}: {reason}; {}",
-                    held_back::PROBLEM,
-                    held_back::format_remedy(&table.info.name())
-                ),
-                None => format!(
-                    "is not published as configured, so changes are missed; {first}run postrider \
-                     init as the table's owner"
-                ),
+            let problem = match reason {
+                Some(reason) => Notice::new(None, format!("{}: {reason}", held_back::PROBLEM))
+                    .with_remedy(held_back::format_remedy(&table.info.name())),
+                None => Notice::new(None, "is not published as configured, so changes are missed")
+                    .with_remedy(format!("{first}run postrider init as the table's owner")),
             };
-            all.push(UncapturedTable::unpublished(&table.info, table.chosen.is_exact, &text));
+            all.push(UncapturedTable::unpublished(&table.info, table.chosen.is_exact, problem));
         }
         Ok(all)
     }
@@ -83,8 +79,8 @@ impl Selection {
         self.present.get(&id).map_or(&[], Vec::as_slice)
     }
 
-    pub(super) fn is_closed_to_former_relays(&self) -> bool {
-        self.publications.iter().any(|found| found.is_closed_to_former_relays)
+    pub(super) fn has_relay_filters(&self) -> bool {
+        self.publications.iter().any(|found| found.has_relay_filters)
     }
 }
 
@@ -95,8 +91,6 @@ impl RuleContext<'_> {
         let Self { connections, names, config, .. } = *self;
         let publications = read_publications(self).await?;
         let stored = history::has_records(connections, names).await?.then_some(names);
-        let has_former_relay =
-            stored.is_some() && former_relays::is_connected(connections, names).await?;
         let present = member::list_present(connections, &config.list_publications()).await?;
         let edition = Edition::read(self).await?;
         let (chosen, refused) = selection::choose(self, stored, &edition).await?;
@@ -108,7 +102,6 @@ impl RuleContext<'_> {
             present,
             version: publications.first().map_or(0, |found| found.version),
             publications,
-            has_former_relay,
             edition,
         };
         selection.unwanted.sort_unstable();
@@ -144,15 +137,15 @@ impl RuleContext<'_> {
             // a table that is published as wanted.
             if let Ok(one) = &member
                 && (scope == Scope::All || one.present != Some(one.wanted.publication))
-                && let Some(text) =
+                && let Some(problem) =
                     filter::find_problem(connections, &one.info, &one.chosen.rule).await?
             {
-                member = Err(text);
+                member = Err(problem);
             }
             match member {
                 Ok(matched) => selection.matched.push(matched),
-                Err(text) => {
-                    selection.refused.push(UncapturedTable::unfit(&name, kind, is_exact, &text));
+                Err(problem) => {
+                    selection.refused.push(UncapturedTable::unfit(&name, kind, is_exact, problem));
                 }
             }
         }
@@ -163,8 +156,10 @@ impl RuleContext<'_> {
     pub(super) async fn select_for_init(&self) -> Result<Selection> {
         let selection = self.select(Scope::All).await?;
         if let Some(refused) = selection.refused.iter().find(|one| one.is_exact) {
-            let text = refused.problem.text.clone();
-            return Err(Error::permanent(text).with_code(codes::TABLES_ENTRY));
+            return Err(refused
+                .problem
+                .to_error(ErrorKind::Permanent)
+                .with_code(codes::TABLES_ENTRY));
         }
         Ok(selection)
     }
@@ -186,8 +181,7 @@ impl RuleContext<'_> {
         for info in catalog::describe(connections, &ids, &config.list_publications()).await? {
             let Some(table) = chosen.get(&info.id) else { continue };
             if let Some(problem) = filter::find_problem(connections, &info, &table.rule).await? {
-                let text = format!("table {:?} can't be published: {problem}", info.name());
-                return Err(Error::permanent(text).with_code(codes::TABLES_ENTRY));
+                return Err(unfit_error(&info.name(), problem));
             }
         }
         Ok(())

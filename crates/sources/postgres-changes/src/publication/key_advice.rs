@@ -104,24 +104,41 @@ impl<'a> KeyAdvice<'a> {
     }
 
     /// Returns why the `[[source.table]]` rule's `key` does not fit the table.
-    pub(crate) fn find_problem(&self) -> Option<String> {
+    pub(crate) fn find_problem(&self) -> Option<Notice> {
         let Self { info, rule, .. } = self;
         rule.key.iter().find_map(|name| {
             let is_logged = info.is_full || !info.has_identity || info.is_key(name);
             match info.find_column(name) {
-                None => Some(format!(
-                    "`key` names column {name:?}, which the table lacks; correct its \
-                     [[source.table]]"
-                )),
-                Some(column) if !can_publish(&column.generated, self.version) => Some(format!(
-                    "`key` names the generated column {name:?}, which this server does not \
-                     publish; choose another key"
-                )),
-                Some(_) if has_old_rows(rule) && !is_logged => Some(format!(
-                    "`key` names column {name:?}, which is not in the replica identity, so updates \
-                     and deletes would lack it; set operations = [\"insert\", \"truncate\"], or {}",
-                    self.format_remedy()
-                )),
+                None => Some(
+                    Notice::new(
+                        None,
+                        format!("`key` names column {name:?}, which the table lacks"),
+                    )
+                    .with_remedy("correct its [[source.table]]"),
+                ),
+                Some(column) if !can_publish(&column.generated, self.version) => Some(
+                    Notice::new(
+                        None,
+                        format!(
+                            "`key` names the generated column {name:?}, which this server does not \
+                             publish"
+                        ),
+                    )
+                    .with_remedy("choose another key"),
+                ),
+                Some(_) if has_old_rows(rule) && !is_logged => Some(
+                    Notice::new(
+                        None,
+                        format!(
+                            "`key` names column {name:?}, which is not in the replica identity, so \
+                             updates and deletes would lack it"
+                        ),
+                    )
+                    .with_remedy(format!(
+                        "set operations = [\"insert\", \"truncate\"], or {}",
+                        self.format_remedy()
+                    )),
+                ),
                 Some(_) => None,
             }
         })
@@ -201,23 +218,32 @@ impl<'a> KeyAdvice<'a> {
         let Self { info, rule, key, .. } = self;
         let mut notes = Vec::new();
         if has_old_rows(rule) && !info.has_identity {
-            notes.push(codes::TABLES_IDENTITY.notice(format!(
-                "the table has no replica identity, so its updates and deletes are not sent; {}; \
-                 then run postrider init",
-                self.format_remedy()
-            )));
+            notes.push(
+                codes::TABLES_IDENTITY
+                    .notice(
+                        "the table has no replica identity, so its updates and deletes are not \
+                         sent",
+                    )
+                    .with_remedy(format!("{}; then run postrider init", self.format_remedy())),
+            );
         }
         let columns = key.join(", ");
         if key.is_empty() {
-            notes.push(codes::TABLES_LIMITS.notice(
-                "the table has no key, so its events are delivered one after another; add a \
-                 primary key, or set `key` in its [[source.table]]",
-            ));
+            notes.push(
+                codes::TABLES_LIMITS
+                    .notice("the table has no key, so its events are delivered one after another")
+                    .with_remedy("add a primary key, or set `key` in its [[source.table]]"),
+            );
         } else if !info.indexes.iter().any(|index| index.is_strict() && index.is_within(key)) {
-            notes.push(codes::TABLES_LIMITS.notice(format!(
-                "rows can share the key ({columns}), and a copy by key then loses some; add a \
-                 unique index and NOT NULL to these columns, or set `key` to others"
-            )));
+            notes.push(
+                codes::TABLES_LIMITS
+                    .notice(format!(
+                        "rows can share the key ({columns}), and a copy by key then loses some"
+                    ))
+                    .with_remedy(
+                        "add a unique index and NOT NULL to these columns, or set `key` to others",
+                    ),
+            );
         } else if is_deferrable(info, key) && info.has_identity && has_old_rows(rule) {
             notes.push(codes::TABLES_LIMITS.notice(format!(
                 "the key ({columns}) is deferrable, so after a transaction that reuses a key, a \

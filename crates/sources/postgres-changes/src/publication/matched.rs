@@ -15,12 +15,12 @@ use crate::publication::selection::ChosenTable;
 use crate::shared::RuleContext;
 use crate::table::row_key::has_old_rows;
 
-/// Says why a column is hidden on a guess, and how to decide about it. An edit of a pattern would
-/// change other tables too, and a new entry without the pattern's settings would protect less.
-pub(crate) const GUESS_REMEDY: &str = "it may be a hidden or hashed column under a new name; in \
-    the table's own entry, add it to `hide`, or list all columns to send in `columns`; if the \
-    table has no entry of its own, first copy the matching entry with its `hash` and all other \
-    settings, and put the copy above it; then run postrider init and postrider reload";
+/// Says how to decide about a column that is hidden on a guess. An edit of a pattern would change
+/// other tables too, and a new entry without the pattern's settings would protect less.
+const GUESS_REMEDY: &str = "in the table's own entry, add it to `hide`, or list all columns to \
+    send in `columns`; if the table has no entry of its own, first copy the matching entry with \
+    its `hash` and all other settings, and put the copy above it; then run postrider init and \
+    postrider reload";
 
 /// One table that the settings match, and how it is published.
 pub(crate) struct MatchedTable {
@@ -49,7 +49,7 @@ impl RuleContext<'_> {
         chosen: ChosenTable,
         selection: &Selection,
         partitions: &Partitions,
-    ) -> Result<MatchedTable, String> {
+    ) -> Result<MatchedTable, Notice> {
         let rule = &chosen.rule;
         let version = selection.version;
         let present = selection.list_present(info.id);
@@ -63,11 +63,8 @@ impl RuleContext<'_> {
             member::is_sent(&info, rule, &column.name)
                 && !withheld.iter().any(|withheld| withheld.number == column.number)
         }));
-        // While a relay of release 1516d68 is connected, the publication keeps its column lists.
-        // Otherwise that relay would read the table again.
-        let needs_list = rule.apply_on == ApplyOn::Server
-            || (selection.has_former_relay && has_list)
-            || !withheld.is_empty();
+        let is_on_server = rule.apply_on == ApplyOn::Server;
+        let needs_list = is_on_server || !withheld.is_empty();
         let can_list = self.can_list_columns(&info, version);
         let is_listed = can_list && needs_list && sent.len() < info.columns.len();
         let publishable = sent.iter().filter(|column| can_publish(&column.generated, version));
@@ -75,7 +72,7 @@ impl RuleContext<'_> {
         let wanted = WantedMember {
             publication: if info.has_identity && has_old_rows(rule) { 0 } else { 1 },
             columns: is_listed.then(|| sent.clone()),
-            filter: choose_server_filter(rule, selection, has_filter),
+            filter: if is_on_server { rule.filter.clone() } else { None },
         };
         if is_listed && wanted.publication == 0 {
             info.partial_publication.get_or_insert_with(|| self.config.publication.clone());
@@ -99,11 +96,11 @@ impl RuleContext<'_> {
 
         // 3. Say what limits the table has.
         let mut notes = self.list_all_notes(&info, rule, version, &keys);
-        notes.extend(withheld_note.map(|text| codes::TABLES_SKIPPED.notice(text)));
-        if rule.apply_on == ApplyOn::Server {
-            notes.extend(wanted.describe_widened(present).map(Notice::from));
+        notes.extend(withheld_note);
+        if is_on_server {
+            notes.extend(wanted.describe_widened(present));
         }
-        notes.extend(describe_server_form(&wanted, rule, selection, (has_list, has_filter)));
+        notes.extend(describe_server_form(&wanted, rule, (has_list, has_filter)));
         let present = find_sufficient_publication(present, &sent, &wanted, &chosen, selection);
         Ok(MatchedTable { key: keys.key, info, chosen, wanted, notes, present })
     }
@@ -131,21 +128,6 @@ impl RuleContext<'_> {
     }
 }
 
-/// Returns the row filter that the publication should have. `has_filter` says whether it has one.
-fn choose_server_filter(
-    rule: &TableConfig,
-    selection: &Selection,
-    has_filter: bool,
-) -> Option<String> {
-    // A relay of release 1516d68 applies no filter itself, so it would send excluded rows. Once a
-    // filter has moved to the relay, that release can never read this source again. So with
-    // `edition = 1` the filter stays on the server until the owner changes the edition.
-    let serves_former_relays = selection.has_former_relay
-        || (selection.edition.is_first() && selection.version >= 150_000);
-    let stays = serves_former_relays && (has_filter || !selection.is_closed_to_former_relays());
-    if rule.apply_on == ApplyOn::Server || stays { rule.filter.clone() } else { None }
-}
-
 /// Returns `MatchedTable::present`. `sent` has the numbers of the columns that the rule sends.
 fn find_sufficient_publication(
     present: &[PresentMember],
@@ -156,21 +138,26 @@ fn find_sufficient_publication(
 ) -> Option<usize> {
     let [member] = present else { return None };
     // After the filters have moved to the relay, a row filter that is not wanted is a leftover.
-    let can_have_filter = wanted.filter.is_some() || !selection.is_closed_to_former_relays();
+    let can_have_filter = wanted.filter.is_some() || !selection.has_relay_filters();
     let filter = if can_have_filter { chosen.rule.filter.as_ref() } else { None };
     (!member.is_narrower(sent, filter, &chosen.history)).then_some(member.publication)
 }
 
-pub(super) fn describe_withheld(column: &str) -> String {
-    format!("the publication keeps column {column:?} back, because {GUESS_REMEDY}")
+/// Says why a column is hidden on a guess. `effect` names the column, and says what happens to it.
+pub(crate) fn describe_guess(effect: &str) -> Notice {
+    let problem = format!("{effect}, because it may be a hidden or hashed column under a new name");
+    codes::TABLES_SKIPPED.notice(problem).with_remedy(GUESS_REMEDY)
 }
 
-fn describe_owner(info: &TableInfo) -> String {
-    format!(
-        "another role owns it; run postrider init as a superuser, or as a member of the role that \
-         owns {}",
+pub(super) fn describe_withheld(column: &str) -> Notice {
+    describe_guess(&format!("the publication keeps column {column:?} back"))
+}
+
+fn describe_owner(info: &TableInfo) -> Notice {
+    Notice::new(None, "another role owns it").with_remedy(format!(
+        "run postrider init as a superuser, or as a member of the role that owns {}",
         info.quote_name()
-    )
+    ))
 }
 
 /// Returns a notice about the cost of a column list or row filter on the server. `had` says whether
@@ -178,7 +165,6 @@ fn describe_owner(info: &TableInfo) -> String {
 fn describe_server_form(
     wanted: &WantedMember,
     rule: &TableConfig,
-    selection: &Selection,
     had: (bool, bool),
 ) -> Option<Notice> {
     let wants_either = wanted.columns.is_some() || wanted.filter.is_some();
@@ -189,20 +175,18 @@ fn describe_server_form(
         "run postrider init to apply the settings in the relay instead"
     } else if rule.apply_on == ApplyOn::Server {
         "after you add a column, run postrider init. With apply_on = \"relay\" none of this applies"
-    } else if wanted.filter.is_some() && selection.edition.is_first() {
-        "the filter stays in edition 1; set edition = 2 and run postrider init to apply it in the \
-         relay, after which release 1516d68 can no longer read this source"
-    } else if selection.has_former_relay {
-        "it stays while a relay of an earlier release is connected; run postrider init when all \
-         relays are upgraded"
     } else {
         "it stays while it keeps a column back"
     };
-    Some(codes::TABLES_LIMITS.notice(format!(
-        "with a column list or row filter in the publication, the server refuses to drop or retype \
-         the columns in it, DROP COLUMN … CASCADE ends the table's capture, and another replica \
-         identity can make updates fail; {step}"
-    )))
+    Some(
+        codes::TABLES_LIMITS
+            .notice(
+                "with a column list or row filter in the publication, the server refuses to drop \
+                 or retype the columns in it, DROP COLUMN … CASCADE ends the table's capture, and \
+                 another replica identity can make updates fail",
+            )
+            .with_remedy(step),
+    )
 }
 
 /// Returns why the table can't be published under the rule, with the remedy.
@@ -211,7 +195,7 @@ fn find_problem(
     rule: &TableConfig,
     version: i32,
     keys: &KeyAdvice<'_>,
-) -> Option<String> {
+) -> Option<Notice> {
     let table = info.quote_name();
     let mut named = rule.columns.iter().chain(&rule.hide).chain(&rule.hash);
     let unknown = named.find(|name| info.find_column(name).is_none());
@@ -220,31 +204,36 @@ fn find_problem(
         is_identity && !can_publish(&column.generated, version)
     });
     Some(if !info.is_logged {
-        format!(
-            "it is UNLOGGED, or a partition is; run ALTER TABLE {table} SET LOGGED, or the same \
-             for the partition; that rewrites it, and blocks its use meanwhile"
-        )
+        Notice::new(None, "it is UNLOGGED, or a partition is").with_remedy(format!(
+            "run ALTER TABLE {table} SET LOGGED, or the same for the partition; that rewrites it, \
+             and blocks its use meanwhile"
+        ))
     } else if let Some(name) = unknown
         && rule.name == info.name()
     {
-        format!("the table has no column {name:?}; correct its [[source.table]]")
+        Notice::new(None, format!("the table has no column {name:?}"))
+            .with_remedy("correct its [[source.table]]")
     } else if let Some(name) = rule.hide.iter().find(|name| keys.key.contains(name)) {
-        format!(
-            "column {name:?} is part of the table's key; move it from the `hide` list to the \
-             `hash` list"
-        )
+        Notice::new(None, format!("column {name:?} is part of the table's key"))
+            .with_remedy("move it from the `hide` list to the `hash` list")
     } else if let Some(column) = unpublished {
-        format!(
-            "the generated column {:?} is part of the table's key or replica identity, and this \
-             server does not publish it; choose another replica identity",
-            column.name
+        Notice::new(
+            None,
+            format!(
+                "the generated column {:?} is part of the table's key or replica identity, and \
+                 this server does not publish it",
+                column.name
+            ),
         )
+        .with_remedy("choose another replica identity")
     } else if rule.filter.is_some() && rule.apply_on == ApplyOn::Server && version < 150_000 {
-        "a filter on the server needs PostgreSQL 15".to_owned()
+        Notice::new(None, "a filter on the server needs PostgreSQL 15")
     } else if !rule.operations.is_empty() && has_old_rows(rule) && !info.has_identity {
-        format!("updates and deletes need a replica identity; {}", keys.format_remedy())
+        Notice::new(None, "updates and deletes need a replica identity")
+            .with_remedy(keys.format_remedy())
     } else if info.other_identity.is_some() && has_old_rows(rule) {
-        format!("a partition has another replica identity; {}", keys.format_partition_remedy())
+        Notice::new(None, "a partition has another replica identity")
+            .with_remedy(keys.format_partition_remedy())
     } else {
         return keys.find_problem();
     })
@@ -258,28 +247,33 @@ fn describe_null_in_deletes(
 ) -> Option<Notice> {
     let column = info.columns.iter().find(|one| one.is_not_null && !key.contains(&one.name))?;
     (rule.has_operation("delete") && info.has_identity && !info.is_full).then(|| {
-        codes::TABLES_IDENTITY.notice(format!(
-            "a delete has null in the column {:?}, so a consumer that reads with Debezium's Avro \
-             schema fails; {}",
-            column.name,
-            advise_full_identity(info)
-        ))
+        codes::TABLES_IDENTITY
+            .notice(format!(
+                "a delete has null in the column {:?}, so a consumer that reads with Debezium's \
+                 Avro schema fails",
+                column.name
+            ))
+            .with_remedy(advise_full_identity(info))
     })
 }
 
 fn list_notes(info: &TableInfo, rule: &TableConfig, version: i32) -> Vec<Notice> {
     let mut notes = Vec::new();
     if info.is_partitioned && info.has_identity && info.identity != "d" {
-        notes.push(codes::TABLES_LIMITS.notice(
-            "a new partition does not inherit the table's replica identity; set it before you \
-             insert the first row, or updates of the partition can fail",
-        ));
+        notes.push(
+            codes::TABLES_LIMITS
+                .notice("a new partition does not inherit the table's replica identity")
+                .with_remedy(
+                    "set it before you insert the first row, or updates of the partition can fail",
+                ),
+        );
     }
     if rule.changed_only && !info.is_full {
-        notes.push(codes::TABLES_IDENTITY.notice(format!(
-            "changed_only has no effect without the old row; {}",
-            advise_full_identity(info)
-        )));
+        notes.push(
+            codes::TABLES_IDENTITY
+                .notice("changed_only has no effect without the old row")
+                .with_remedy(advise_full_identity(info)),
+        );
     }
     if let Some(column) = info.columns.iter().find(|one| !can_publish(&one.generated, version)) {
         notes.push(codes::TABLES_LIMITS.notice(format!(

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use postrider_core::{Error, Result};
+use postrider_core::{Error, Notice, Result};
 use postrider_postgres_connect::error::{code_of, failed};
 use postrider_postgres_session::{
     Connections, Param, ReadCell, only_row, query_rows, quote_identifier, quote_literal,
@@ -62,8 +62,8 @@ impl PresentMember {
     }
 
     /// Returns whether the publication lacks one of the columns `sent`, or has a row filter other
-    /// than `filter`. Release 1516d68 did not store which filter it published, so a row filter
-    /// about which nothing is stored is taken to equal `filter`.
+    /// than `filter`. A publication of the first edition can have a row filter without a
+    /// `MemberRecord`. Such a row filter is taken to equal `filter`.
     pub(crate) fn is_narrower(
         &self,
         sent: &BTreeSet<i16>,
@@ -80,16 +80,20 @@ impl PresentMember {
 
 impl WantedMember {
     /// Returns a warning if the server sends more of a published table than it should.
-    pub(crate) fn describe_widened(&self, present: &[PresentMember]) -> Option<String> {
+    pub(crate) fn describe_widened(&self, present: &[PresentMember]) -> Option<Notice> {
         let is_wider = |one: &PresentMember| {
             let has_more =
                 |wanted| one.columns.as_ref().is_none_or(|listed| !listed.is_subset(wanted));
             self.columns.as_ref().is_some_and(has_more) || self.filter.is_some() && !one.has_filter
         };
         present.iter().any(is_wider).then(|| {
-            "it is not published as configured, so its `columns`, `hide` or `filter` apply only in \
-             the relay; run postrider init as the table's owner"
-                .to_owned()
+            Notice::new(
+                None,
+                "it is not published as configured, so its `columns`, `hide` or `filter` apply \
+                 only in the relay",
+            )
+            .with_remedy("run postrider init as the table's owner")
+            .to_owned()
         })
     }
 }
@@ -243,7 +247,7 @@ impl Transition<'_> {
             statements.push(history.format_parents(names, &id));
         }
         let is_added = kept.is_none();
-        Ok(TableChange { id: info.id, table, statements, is_added, has_filter, guard: None })
+        Ok(TableChange { id: info.id, table, statements, is_added, has_filter })
     }
 
     fn format_member(self, table: &str) -> String {

@@ -7,7 +7,6 @@
 pub(crate) mod blocked;
 pub(crate) mod capture;
 pub(crate) mod comparison;
-pub(crate) mod former_relays;
 pub(crate) mod held_back;
 pub(crate) mod init;
 pub(crate) mod key_advice;
@@ -26,8 +25,10 @@ use tokio_postgres::types::Type;
 
 use crate::codes;
 use crate::config::PartitionName;
-use crate::publication::former_relays::COMMENT_SUFFIX;
 use crate::shared::{RuleContext, SharedState};
+
+/// Ends the publications' stored comment once any table's filter applies in the relay alone.
+const COMMENT_SUFFIX: &str = "; the relay applies filters";
 
 /// For each of the publications `$1`, reads whether it exists, its comment, and whether it has our
 /// options. Only the first publication has updates and deletes. `$2` is
@@ -42,7 +43,8 @@ const PUBLICATIONS: &str = "SELECT p.oid IS NOT NULL, obj_description(p.oid, 'pg
 
 struct PublicationInfo {
     exists: bool,
-    is_closed_to_former_relays: bool,
+    /// Whether the comment ends with [`COMMENT_SUFFIX`].
+    has_relay_filters: bool,
     has_options: bool,
     version: i32,
     wal_level: String,
@@ -94,12 +96,12 @@ async fn read_publications(context: &RuleContext<'_>) -> Result<Vec<PublicationI
         let suffix = row.cell::<Option<&str>>(1)?.and_then(|text| text.strip_prefix(&comment));
         let found = PublicationInfo {
             exists: row.cell(0)?,
-            is_closed_to_former_relays: suffix == Some(COMMENT_SUFFIX),
+            has_relay_filters: suffix == Some(COMMENT_SUFFIX),
             has_options: row.cell(2)?,
             version: row.cell(3)?,
             wal_level: row.cell(4)?,
         };
-        if found.exists && !found.is_closed_to_former_relays && suffix != Some("") {
+        if found.exists && !found.has_relay_filters && suffix != Some("") {
             return Err(Error::permanent(format!(
                 "publication {} was not created for this source",
                 quote_identifier(name)

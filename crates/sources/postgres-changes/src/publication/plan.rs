@@ -8,12 +8,11 @@ use postrider_store_postgres::tables::build_names;
 
 use crate::config::{ChangesConfig, PartitionName};
 use crate::publication::comparison::Selection;
-use crate::publication::former_relays::{self, COMMENT_SUFFIX};
 use crate::publication::matched::MatchedTable;
 use crate::publication::member::{self, Transition};
 use crate::publication::script::Script;
 use crate::publication::selection::ChosenTable;
-use crate::publication::{format_comment, held_back};
+use crate::publication::{COMMENT_SUFFIX, format_comment, held_back};
 use crate::rules::approval::{self, Approval};
 use crate::shared::RuleContext;
 use crate::{catalog, codes};
@@ -44,9 +43,7 @@ pub struct PlannedTable {
     /// The table's size on disk without indexes, in bytes.
     pub bytes: u64,
     /// One sentence for each limit of this table, with the statement that removes the limit.
-    pub notes: Vec<String>,
-    /// The sentences of `notes`, with their codes.
-    pub notices: Vec<Notice>,
+    pub notes: Vec<Notice>,
 }
 
 /// Returns what `init` would do. It changes nothing, and needs none of Postrider's tables.
@@ -80,38 +77,32 @@ impl RuleContext<'_> {
         let publications = self.config.list_publications();
         let remove = |id: &u32| member::remove(*id, selection.list_present(*id), &publications);
         let mut changes: Vec<_> = selection.unwanted.iter().map(remove).collect();
-        let was_closed = selection.is_closed_to_former_relays();
-        let can_have_readers = selection.publications.iter().any(|found| found.exists);
-        let mut is_closed = was_closed;
+        let mut has_relay_filters = selection.has_relay_filters();
         for MatchedTable { info, chosen, wanted, .. } in &selection.matched {
             let ChosenTable { rule, history, .. } = chosen;
             let present = selection.list_present(info.id);
             let version = selection.version;
             let transition = Transition { info, rule, history, present, wanted, version };
-            let mut change = transition.plan(self).await?;
-            if rule.filter.is_some() && wanted.filter.is_none() {
-                // Only the relay applies this filter, so relays of release 1516d68 are locked out.
-                // One that is connected already would send the excluded rows, so the guard makes
-                // the change fail then.
-                is_closed = true;
-                let is_exposed = !was_closed || present.iter().any(|one| one.has_filter);
-                let needs_guard = is_exposed && change.is_added && can_have_readers;
-                change.guard = needs_guard.then(|| self.names.fill(former_relays::REFUSE));
-            }
+            let change = transition.plan(self).await?;
+            has_relay_filters |= rule.filter.is_some() && wanted.filter.is_none();
             if !change.statements.is_empty() || change.has_filter {
                 changes.push(change);
             }
         }
         let publication = self.config.publication.clone();
         let mut script = Script { publication, comments: Vec::new(), setup: Vec::new(), changes };
-        self.plan_publications(selection, is_closed, &mut script);
+        self.plan_publications(selection, has_relay_filters, &mut script);
         Ok(script)
     }
 
-    /// Adds the statements that create the two publications, or correct their options. With
-    /// `is_closed`, their comments lock out the relays of release 1516d68.
-    fn plan_publications(&self, selection: &Selection, is_closed: bool, script: &mut Script) {
-        let suffix = if is_closed { COMMENT_SUFFIX } else { "" };
+    /// Adds the statements that create the two publications, or correct their options and comments.
+    fn plan_publications(
+        &self,
+        selection: &Selection,
+        has_relay_filters: bool,
+        script: &mut Script,
+    ) {
+        let suffix = if has_relay_filters { COMMENT_SUFFIX } else { "" };
         let comment = quote_literal(&(format_comment(self.names) + suffix));
         let names = self.config.list_publications();
         let operations = ["insert, update, delete, truncate", "insert, truncate"];
@@ -129,7 +120,7 @@ impl RuleContext<'_> {
                 script.setup.push(comment);
                 continue;
             }
-            if is_closed && !found.is_closed_to_former_relays {
+            if has_relay_filters && !found.has_relay_filters {
                 script.comments.push(comment);
             }
             if !found.has_options {
@@ -165,7 +156,8 @@ impl RuleContext<'_> {
             "postrider init".to_owned()
         };
         Ok(state.map(|state: String| {
-            code.notice(format!("it {state}; {command} would approve the columns {columns:?}"))
+            code.notice(format!("it {state}"))
+                .with_remedy(format!("{command} would approve the columns {columns:?}"))
         }))
     }
 
@@ -196,8 +188,7 @@ impl RuleContext<'_> {
                 bytes: sizes.iter().find(|(id, _)| *id == info.id).map_or(0, |(_, bytes)| *bytes),
                 rows: info.rows,
                 key,
-                notes: Notice::into_texts(notes.clone()),
-                notices: notes,
+                notes,
             });
         let skipped = refused.into_iter().map(|one| one.problem).collect();
         Ok(Plan { statements, tables: tables.collect(), skipped })

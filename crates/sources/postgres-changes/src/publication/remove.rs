@@ -6,8 +6,7 @@ use postrider_store_postgres::PostgresConfig;
 use postrider_store_postgres::tables::{Removal, build_names};
 
 use crate::config::ChangesConfig;
-use crate::publication::format_comment;
-use crate::publication::former_relays::COMMENT_SUFFIX;
+use crate::publication::{COMMENT_SUFFIX, format_comment};
 
 /// Drops the outbox's publications, and notes the names of its slots for [`DROP_SLOTS`]. It runs
 /// before the outbox is removed, while those names are still stored.

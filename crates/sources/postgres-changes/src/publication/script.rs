@@ -36,8 +36,7 @@ BEGIN
                 AND CASE c.relreplident WHEN 'i' THEN i.indisreplident ELSE i.indisprimary END)
     LOOP
         RAISE 'the filter of % uses column %, which is not in its replica identity, so its updates'
-            ' would fail; filter by the key, or use apply_on = \"relay\" and edition = 2 once every'
-            ' relay is upgraded', one.name, one.attname;
+            ' would fail; filter by the key, or use apply_on = \"relay\"', one.name, one.attname;
     END LOOP;
 END
 $do$";
@@ -87,8 +86,6 @@ pub(crate) struct TableChange {
     pub(crate) is_added: bool,
     /// Whether the table has a row filter after the statements.
     pub(crate) has_filter: bool,
-    /// A check that must succeed in the same transaction as the statements.
-    pub(crate) guard: Option<String>,
 }
 
 /// All statements that make the publications match the settings.
@@ -112,7 +109,6 @@ impl Script {
     fn format_batch(&self, setup: &[String], changes: &[TableChange]) -> Vec<String> {
         let mut all = setup.to_vec();
         all.extend(changes.iter().flat_map(|change| &change.statements).cloned());
-        all.extend(changes.iter().find_map(|change| change.guard.clone()));
         if changes.iter().any(|change| change.has_filter) {
             all.push(self.format_name());
             all.push(CHECK_FILTERS.to_owned());
@@ -228,11 +224,12 @@ pub(crate) fn is_outdated(error: &Error) -> bool {
 /// Postrider's own tables.
 pub(crate) fn explain(error: Error) -> Error {
     match driver_error(&error).and_then(tokio_postgres::Error::as_db_error) {
-        Some(cause) if is_refusal(cause.code().code()) => Error::permanent(format!(
-            "{ACTION}: {}; check each filter, and run postrider init as the tables' owner, with \
-             CREATE on the database",
-            cause.message()
-        )),
+        Some(cause) if is_refusal(cause.code().code()) => {
+            Error::permanent(format!("{ACTION}: {}", cause.message())).with_remedy(
+                "check each filter, and run postrider init as the tables' owner, with CREATE on \
+                 the database",
+            )
+        }
         Some(cause) if cause.code().code() == "55006" => {
             Error::transient(format!("{ACTION}: {}", cause.message()))
         }
@@ -245,7 +242,8 @@ pub(crate) async fn name_blocker(connections: &Connections, id: u32, table: &str
     let rows = connections.query("find who locks a table", BLOCKER, &[(&id, Type::OID)]).await?;
     let holder = rows.first().map(|row| row.cell::<&str>(0)).transpose()?;
     Ok(Error::transient(format!(
-        "{ACTION}: table {table} is locked: {}; run postrider init again when that has ended",
+        "{ACTION}: table {table} is locked: {}",
         holder.unwrap_or("another session held it")
-    )))
+    ))
+    .with_remedy("run postrider init again when that has ended"))
 }

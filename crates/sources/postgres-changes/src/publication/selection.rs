@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use postrider_core::{Notice, Result};
+use postrider_core::{Error, ErrorKind, Notice, Result};
 use postrider_postgres_session::{Param, ReadCell};
 use postrider_store_postgres::tables::Names;
 use tokio_postgres::types::Type;
@@ -91,32 +91,43 @@ impl UncapturedTable {
         Self { table: name.to_owned(), kind, problem, is_required: false, is_exact }
     }
 
-    pub(crate) fn unfit(name: &str, kind: UncapturedKind, is_exact: bool, problem: &str) -> Self {
-        let other = if is_exact { "" } else { "; to leave it out, add it to `exclude`" };
-        let problem = format!("table {name:?} can't be published: {problem}{other}");
+    pub(crate) fn unfit(name: &str, kind: UncapturedKind, is_exact: bool, problem: Notice) -> Self {
+        let other = (!is_exact).then_some("to leave it out, add it to `exclude`");
+        let remedy = Vec::from_iter(problem.remedy().into_iter().chain(other)).join("; ");
+        let mut problem = describe_unfit(name, problem).with_remedy(remedy);
         let is_lasting = kind == UncapturedKind::Unsupported && !is_exact;
-        let code = if is_lasting { codes::TABLES_SKIPPED } else { codes::TABLES_ENTRY };
-        Self::new(name, kind, is_exact, code.notice(problem))
+        problem.code = Some(if is_lasting { codes::TABLES_SKIPPED } else { codes::TABLES_ENTRY });
+        Self::new(name, kind, is_exact, problem)
     }
 
-    /// Describes a table that `init` would publish. `text` continues a sentence after its name.
-    pub(crate) fn unpublished(info: &TableInfo, is_exact: bool, text: &str) -> Self {
+    /// Describes a table that `init` would publish. `state` continues a sentence after its name.
+    pub(crate) fn unpublished(info: &TableInfo, is_exact: bool, state: Notice) -> Self {
         let name = info.name();
-        let problem = codes::TABLES_UNPUBLISHED.notice(format!("table {name:?} {text}"));
+        let mut problem = state.prefixed(&format!("table {name:?} "));
+        problem.code = Some(codes::TABLES_UNPUBLISHED);
         Self::new(&name, UncapturedKind::of(info), is_exact, problem)
     }
 
-    fn unsupported(name: &str, is_exact: bool, problem: &str) -> Self {
+    fn unsupported(name: &str, is_exact: bool, problem: Notice) -> Self {
         Self::unfit(name, UncapturedKind::Unsupported, is_exact, problem)
     }
 
     fn missing(name: &str) -> Self {
-        let problem = codes::TABLES_ENTRY.notice(format!(
-            "there is no table {name:?}; correct its [[source.table]]; for a partition, name the \
-             partitioned table instead"
-        ));
+        let problem =
+            codes::TABLES_ENTRY.notice(format!("there is no table {name:?}")).with_remedy(
+                "correct its [[source.table]]; for a partition, name the partitioned table instead",
+            );
         Self::new(name, UncapturedKind::Missing, true, problem)
     }
+}
+
+fn describe_unfit(table: &str, problem: Notice) -> Notice {
+    problem.prefixed(&format!("table {table:?} can't be published: "))
+}
+
+/// Returns the error for a table that can't be published because of `problem`.
+pub(crate) fn unfit_error(table: &str, problem: Notice) -> Error {
+    describe_unfit(table, problem).to_error(ErrorKind::Permanent).with_code(codes::TABLES_ENTRY)
 }
 
 struct Candidate {
@@ -186,7 +197,7 @@ pub(crate) async fn choose(
         {
             // The excluded partition's rows would be sent under its root's name.
             let problem = describe_excluded_partition(&partition.name);
-            uncaptured.push(UncapturedTable::unsupported(&root.name, withdrawn.is_exact, &problem));
+            uncaptured.push(UncapturedTable::unsupported(&root.name, withdrawn.is_exact, problem));
         }
     }
     uncaptured.extend(remove_collisions(&mut chosen, tables, config, edition));
@@ -221,14 +232,18 @@ fn judge_table(
     }
     let former = find_former_exclusion((rules, exclude), &names, &history.past.names);
     let problem = if is_excluded {
-        "`exclude` matches its parent; remove the entry or that pattern"
+        Notice::new(None, "`exclude` matches its parent")
+            .with_remedy("remove the entry or that pattern")
     } else if let Some(former) = former {
-        &format!(
-            "it was excluded as {former:?}; to send it, add a [[source.table]] with its exact name"
-        )
+        Notice::new(None, format!("it was excluded as {former:?}"))
+            .with_remedy("to send it, add a [[source.table]] with its exact name")
     } else if needs_later_edition {
-        "it inherits from a captured table, but in edition 1 it needs a [[source.table]] of its \
-         own; add one, or set edition = 2 to send all such tables"
+        Notice::new(
+            None,
+            "it inherits from a captured table, but in edition 1 it needs a [[source.table]] of \
+             its own",
+        )
+        .with_remedy("add one, or set edition = 2 to send all such tables")
     } else if let Some(problem) = describe_unsupported_kind(&table.kind) {
         problem
     } else {
@@ -242,11 +257,14 @@ fn judge_table(
 }
 
 /// Returns why a relation with this letter in `pg_class.relkind` can't be published.
-fn describe_unsupported_kind(kind: &str) -> Option<&'static str> {
+fn describe_unsupported_kind(kind: &str) -> Option<Notice> {
     Some(match kind {
-        "v" => "it is a view, which has no rows of its own; capture the tables that it reads",
-        "m" => "the server publishes no materialized view; capture the tables that it reads",
-        "f" => "it is a foreign table, whose rows are elsewhere; capture them there",
+        "v" => Notice::new(None, "it is a view, which has no rows of its own")
+            .with_remedy("capture the tables that it reads"),
+        "m" => Notice::new(None, "the server publishes no materialized view")
+            .with_remedy("capture the tables that it reads"),
+        "f" => Notice::new(None, "it is a foreign table, whose rows are elsewhere")
+            .with_remedy("capture them there"),
         _ => return None,
     })
 }
@@ -276,7 +294,7 @@ fn remove_collisions(
         // Skipping the table could end the capture of a published table, so `is_exact` is set,
         // which makes `init` fail.
         let kind = UncapturedKind::Unpublished;
-        let unfit = UncapturedTable::unfit(&table.name, kind, false, &problem);
+        let unfit = UncapturedTable::unfit(&table.name, kind, false, problem);
         refused.push(UncapturedTable { is_exact: true, ..unfit });
     }
     refused
@@ -290,15 +308,14 @@ fn check_partition(
     rules: &TableConfigs,
 ) -> Option<UncapturedTable> {
     let problem = match rules.find(&[&root.name]) {
-        Some(_) if partition.kind == "f" => {
-            "it is a foreign table, whose rows are elsewhere; capture them there".to_owned()
-        }
+        Some(_) if partition.kind == "f" => describe_unsupported_kind(&partition.kind)?,
         None if rules.find(&[&partition.name]).is_some_and(TableConfig::is_pattern) => {
-            format!("it is a partition of {:?}; add a [[source.table]] for that table", root.name)
+            Notice::new(None, format!("it is a partition of {:?}", root.name))
+                .with_remedy("add a [[source.table]] for that table")
         }
         _ => return None,
     };
-    Some(UncapturedTable::unsupported(&partition.name, false, &problem))
+    Some(UncapturedTable::unsupported(&partition.name, false, problem))
 }
 
 async fn list_candidates(context: &RuleContext<'_>) -> Result<Vec<Candidate>> {

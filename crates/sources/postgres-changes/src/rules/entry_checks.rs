@@ -314,10 +314,9 @@ impl RuleContext<'_> {
 }
 
 fn describe_idle(entry: &TableConfig, reason: &str) -> Notice {
-    codes::TABLES_IDLE.notice(format!(
-        "[[source.table]] {:?} has no effect so far: {reason}; check the spelling",
-        entry.name
-    ))
+    codes::TABLES_IDLE
+        .notice(format!("[[source.table]] {:?} has no effect so far: {reason}", entry.name))
+        .with_remedy("check the spelling")
 }
 
 /// Returns whether two table names differ by a typo. Schema and table are compared separately,

@@ -48,10 +48,12 @@ impl RuleView {
         let Some(excess) = excess else { return Ok(()) };
         Err(Error::permanent(format!(
             "this relay's entry for table {:?} would send {excess}, which the last init or reload \
-             does not allow; the relay waits, and nothing is lost. Give it the right file and run \
-             postrider reload, or run postrider init with its file",
+             does not allow; the relay waits, and nothing is lost",
             used.names.own[0]
         ))
+        .with_remedy(
+            "give it the right file and run postrider reload, or run postrider init with its file",
+        )
         .with_code(codes::TABLES_STORED))
     }
 }

@@ -6,13 +6,13 @@
 
 use std::borrow::Cow;
 
-use postrider_core::{Error, Result};
+use postrider_core::{Notice, Result};
 use postrider_postgres_session::{Param, ReadCell};
 use tokio_postgres::types::Type;
 
 use crate::catalog::history::TableHistory;
-use crate::codes;
 use crate::config::{ApplyOn, TableConfig, TableConfigs};
+use crate::publication::selection::unfit_error;
 use crate::rules::is_any_like;
 use crate::shared::RuleContext;
 
@@ -35,19 +35,21 @@ pub(crate) async fn check_partitions(context: &RuleContext<'_>) -> Result<()> {
         let root: &str = row.cell(1)?;
         let is_sent = rules.find(&[root]).is_some() && !is_any_like(exclude, root);
         if is_sent && is_any_like(exclude, partition) {
-            let problem = describe_excluded_partition(partition);
-            return Err(Error::permanent(format!("table {root:?} can't be published: {problem}"))
-                .with_code(codes::TABLES_ENTRY));
+            return Err(unfit_error(root, describe_excluded_partition(partition)));
         }
     }
     Ok(())
 }
 
-pub(crate) fn describe_excluded_partition(partition: &str) -> String {
-    format!(
-        "`exclude` matches its partition {partition:?}, but the server sends all rows under the \
-         table's name; set partition_name = \"leaf\", or change `exclude`"
+pub(crate) fn describe_excluded_partition(partition: &str) -> Notice {
+    Notice::new(
+        None,
+        format!(
+            "`exclude` matches its partition {partition:?}, but the server sends all rows under \
+             the table's name"
+        ),
     )
+    .with_remedy("set partition_name = \"leaf\", or change `exclude`")
 }
 
 /// Returns whether `exclude` matches one of a table's names, or a table above it.

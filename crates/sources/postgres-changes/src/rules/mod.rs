@@ -55,7 +55,8 @@ impl ChangesConfig {
             return Err(Error::for_setting("publication", text));
         }
         if let Some(Err(error)) = self.transaction_topic.as_deref().map(Topic::new) {
-            return Err(Error::for_setting("transaction_topic", error));
+            return Err(Error::for_setting("transaction_topic", error.problem())
+                .with_remedy(error.remedy().unwrap_or_default()));
         }
         if self.table_events && self.envelope != Envelope::Native {
             let text = "not supported with Debezium's envelope or the flat one";
@@ -76,39 +77,46 @@ impl ChangesConfig {
 
     pub(crate) fn check_tables(&self, tables: &TableConfigs, exclude: &[String]) -> Result<()> {
         check_exclude(tables, exclude)?;
-        self.check_entries(tables).map_err(|error| error.with_key("table"))
+        self.check_entries(tables)
     }
 
     fn check_entries(&self, tables: &TableConfigs) -> Result<()> {
         if tables.0.is_empty() {
-            return Err(Error::permanent("table: add at least one [[source.table]] with a name"));
+            return Err(Error::for_setting(
+                "table",
+                "add at least one [[source.table]] with a name",
+            ));
         }
         for (index, rule) in tables.0.iter().enumerate() {
-            if let Some(problem) = rule.find_problem(self) {
-                return Err(Error::permanent(format!("table[{index}].{problem}")));
+            let refuse = |key: &str, problem: &str| {
+                Error::for_setting(&format!("table[{index}].{key}"), problem)
+            };
+            if let Some((key, found)) = rule.find_problem(self) {
+                return Err(
+                    refuse(key, found.problem()).with_remedy(found.remedy().unwrap_or_default())
+                );
             }
             if let Some((earlier, first)) = tables.find_cover(index)
                 && let Some(excess) = first.find_excess(rule, &[])
             {
-                return Err(Error::permanent(format!(
-                    "table[{index}].name: this entry can never apply: table[{earlier}] ({:?}) \
-                     comes first and would send {excess}",
+                let problem = format!(
+                    "this entry can never apply: table[{earlier}] ({:?}) comes first and would \
+                     send {excess}",
                     first.name
-                ))
-                .with_remedy("move this entry before that one, or merge the two")
-                .with_code(codes::TABLES_PRIVACY));
+                );
+                return Err(refuse("name", &problem)
+                    .with_remedy("move this entry before that one, or merge the two")
+                    .with_code(codes::TABLES_PRIVACY));
             }
             // A partition that was detached or dropped no longer names its root, so a later pattern
             // could match it instead of this `[[source.table]]` rule.
             let is_protected = rule.list_named().next().is_some();
             let is_overlapped = tables.0[index + 1..].iter().any(TableConfig::is_pattern);
             if self.partition_name == PartitionName::Leaf && is_protected && is_overlapped {
-                return Err(Error::permanent(format!(
-                    "table[{index}].name: a later entry has a pattern as its name. With \
-                     partition_name = \"leaf\", that entry could expose the hidden columns of a \
-                     detached partition"
-                ))
-                .with_remedy("use exact names in the entries after this one"));
+                let problem = "a later entry has a pattern as its name. With partition_name = \
+                     \"leaf\", that entry could expose the hidden columns of a detached partition";
+                return Err(refuse("name", problem)
+                    .with_remedy("use exact names in the entries after this one"));
             }
         }
         Ok(())
@@ -179,12 +187,16 @@ impl TableConfigs {
     /// rule matches all its tables.
     pub(crate) fn list_unreachable(&self) -> Vec<Notice> {
         let describe = |(index, entry): (usize, &TableConfig)| {
-            Some(codes::TABLES_IDLE.notice(format!(
-                "[[source.table]] {:?} has no effect so far: {:?} comes first and matches all its \
-                 tables; move it before that entry, or remove it",
-                entry.name,
-                self.find_cover(index)?.1.name
-            )))
+            Some(
+                codes::TABLES_IDLE
+                    .notice(format!(
+                        "[[source.table]] {:?} has no effect so far: {:?} comes first and matches \
+                         all its tables",
+                        entry.name,
+                        self.find_cover(index)?.1.name
+                    ))
+                    .with_remedy("move it before that entry, or remove it"),
+            )
         };
         self.0.iter().enumerate().filter_map(describe).collect()
     }
@@ -231,30 +243,38 @@ impl TableConfig {
         self.operations.is_empty() || self.operations.iter().any(|given| given == word)
     }
 
-    fn find_problem(&self, config: &ChangesConfig) -> Option<String> {
+    /// Returns the first of the rule's settings that is wrong, and why.
+    fn find_problem(&self, config: &ChangesConfig) -> Option<(&'static str, Notice)> {
         let has_unknown = |template: &str, known: &[&str]| {
             let rest = known.iter().fold(template.to_owned(), |text, one| text.replace(one, ""));
             rest.contains(['{', '}']) || template.is_empty()
         };
         let unknown = self.operations.iter().find(|word| !OPERATIONS.contains(&word.as_str()));
-        let text = if !self.name.contains('.') {
-            "name: the schema is missing; write it as in \"public.orders\""
+        let note = |problem: &str| Notice::new(None, problem);
+        Some(if !self.name.contains('.') {
+            ("name", note("the schema is missing").with_remedy("write it as in \"public.orders\""))
         } else if let Some(word) = unknown {
-            &format!("operations: {word:?} is not an operation; use {}", OPERATIONS.join(", "))
+            let remedy = format!("use {}", OPERATIONS.join(", "));
+            ("operations", note(&format!("{word:?} is not an operation")).with_remedy(remedy))
         } else if !self.hash.is_empty() && config.hash_secret.is_none() {
-            "hash: set hash_secret in [source]; without a secret, short values can be guessed"
+            (
+                "hash",
+                note("set hash_secret in [source]; without a secret, short values can be guessed"),
+            )
         } else if self.find_deletes && !self.has_operation("delete") {
-            "find_deletes: add \"delete\" to operations"
+            ("find_deletes", note("add \"delete\" to operations"))
         } else if self.changed_only && config.envelope != Envelope::Native {
-            "changed_only: needs envelope = \"native\"; Debezium's consumers expect whole rows"
+            (
+                "changed_only",
+                note("needs envelope = \"native\"; Debezium's consumers expect whole rows"),
+            )
         } else if has_unknown(&self.topic, &["{schema}", "{table}"]) {
-            "topic: only the placeholders {schema} and {table} are allowed"
+            ("topic", note("only the placeholders {schema} and {table} are allowed"))
         } else if has_unknown(&self.event_type, &["{schema}", "{table}", "{op}"]) {
-            "type: only the placeholders {schema}, {table} and {op} are allowed"
+            ("type", note("only the placeholders {schema}, {table} and {op} are allowed"))
         } else {
-            return row_key::find_problem(self);
-        };
-        Some(text.to_owned())
+            ("key", row_key::find_problem(self)?)
+        })
     }
 }
 

@@ -176,11 +176,16 @@ impl SharedState {
     pub(crate) async fn advise_on_rules(&self, advice: &mut Advice) -> Result<()> {
         let view = self.sync_rules().await?;
         if !view.is_current {
-            advice.attention.push(codes::TABLES_STORED.notice(
-                "the [[source.table]] entries of this file are not those of the last init or \
-                 reload; if this file is the right one, run postrider init and \
-                 postrider reload",
-            ));
+            advice.attention.push(
+                codes::TABLES_STORED
+                    .notice(
+                        "the [[source.table]] entries of this file are not those of the last init \
+                         or reload",
+                    )
+                    .with_remedy(
+                        "if this file is the right one, run postrider init and postrider reload",
+                    ),
+            );
         }
         let stored = view.stored.as_deref();
         let checked = self.with_rules(&view.own).check_rules(stored, &[].into()).await?;

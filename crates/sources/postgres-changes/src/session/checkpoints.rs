@@ -154,7 +154,6 @@ pub(crate) async fn advance(
     progress: &Progress,
     position: &Position,
     tally: Tally,
-    filtered: u64,
 ) -> Result<()> {
     let to = WalPosition::decode(position)?;
     let is_due = |(after, _): &(WalPosition, StateUpdate)| after.key() < to.key();
@@ -185,7 +184,7 @@ pub(crate) async fn advance(
         (&ids, Type::OID_ARRAY),                  // $12
         (&states, Type::TEXT_ARRAY),              // $13
         (&requests, Type::UUID_ARRAY),            // $14
-        (&to_i64(filtered), Type::INT8),          // $15
+        (&to_i64(tally.filtered), Type::INT8),    // $15
     ];
     let rows = store.query_under("move the checkpoint", lease, ADVANCE, &own).await?;
     if !only_row(&rows)?.cell::<bool>(1)? {

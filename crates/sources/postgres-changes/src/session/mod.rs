@@ -27,7 +27,7 @@ use postrider_source_postgres_wal::origin::mark_copied_checkpoints;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 
 use crate::config::SnapshotMode;
-use crate::publication::{self, former_relays};
+use crate::publication;
 use crate::session::output::Output;
 use crate::session::slot::{SessionStart, to_confirmed};
 use crate::shared::{Progress, SharedState};
@@ -153,19 +153,23 @@ fn is_publication_missing(error: &Error) -> bool {
 /// Makes an error about the slot transient, so that the next session examines the slot and names
 /// the remedy.
 fn explain(slot: &str, error: Error) -> Error {
-    let text = match code_of(&error) {
-        Some("42704") => format!(
-            "replication slot {slot} or a publication was dropped; if this error repeats, drop \
-             the slot and set snapshot = \"when_needed\""
-        ),
-        Some(code) if code.starts_with("22") || code == "54000" => format!(
-            "the server can't decode a change in replication slot {slot}; find the cause in the \
-             server's log and correct the data, then drop the slot and set snapshot = \
-             \"when_needed\""
-        ),
+    let explained = match code_of(&error) {
+        Some("42704") => {
+            Error::transient(format!("replication slot {slot} or a publication was dropped"))
+                .with_remedy(
+                    "if this error repeats, drop the slot and set snapshot = \"when_needed\"",
+                )
+        }
+        Some(code) if code.starts_with("22") || code == "54000" => {
+            Error::transient(format!("the server can't decode a change in replication slot {slot}"))
+                .with_remedy(
+                    "find the cause in the server's log and correct the data, then drop the slot \
+                     and set snapshot = \"when_needed\"",
+                )
+        }
         _ => return error,
     };
-    Error::transient(text).with_source(error)
+    explained.with_source(error)
 }
 
 /// The replication connection, and the status updates that keep it alive.
@@ -194,7 +198,6 @@ impl ReplicationConnection {
         let shared = Arc::clone(&output.shared);
         let connections = shared.store.connections();
         let control = connections.connect_dedicated().await?;
-        former_relays::announce(&control, &start.slot).await?;
         let mut status = interval(read_status_interval(&control).await?);
         status.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let system = walsender.identify().await?.system;

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use postrider_core::{Error, Feed, Result};
+use postrider_core::{Error, ErrorKind, Feed, Notice, Result};
 use postrider_postgres_replication::{Lsn, SlotKind, System, Walsender};
 use postrider_postgres_session::log::{
     SILENCE, SLOT_SUFFIX, SlotState, WalPosition, describe_oldest_writer, drop_slot, end_reader,
@@ -99,19 +99,20 @@ impl Gap {
     }
 
     /// Returns a message that says what has happened, and what to do.
-    pub(crate) fn describe(&self, consumer: &str) -> String {
+    pub(crate) fn describe(&self, consumer: &str) -> Notice {
         let repair = if self.is_repairable { "run postrider init, or " } else { "" };
-        format!(
-            "{}, so sink {consumer} has missed changes; to read the tables again, {repair}set \
-             snapshot = \"when_needed\" and restart the relay",
-            self.cause
-        )
+        codes::TABLES_SLOT
+            .notice(format!("{}, so sink {consumer} has missed changes", self.cause))
+            .with_remedy(format!(
+                "to read the tables again, {repair}set snapshot = \"when_needed\" and restart the \
+                 relay"
+            ))
     }
 }
 
 /// Builds the slot's name. A hash in it separates the slots of two outboxes, of sinks with similar
-/// names, and of a database and its copies. An empty `database` gives the name that earlier
-/// releases used.
+/// names, and of a database and its copies. An empty `database` gives the first format of the
+/// name, which stored slots may still have.
 fn build_slot_name(output: &Output, database: &str) -> String {
     let store = &output.shared.store;
     // A `TRUNCATE` of all Postrider's tables changes the outbox's identity, and the slot must be
@@ -129,8 +130,8 @@ fn build_slot_name(output: &Output, database: &str) -> String {
 }
 
 /// Returns the consumer's slot once it has no reader. That is the slot whose name is stored. The
-/// name is built anew if that slot belongs to another database, or is gone and does not have the
-/// name that earlier releases gave it here.
+/// name is built anew if that slot belongs to another database, or is gone and its name is not the
+/// one that the first format gives here.
 async fn choose_slot(output: &Output, stored: &StoredState) -> Result<(String, SlotState)> {
     if let Some(slot) = &stored.slot {
         let is_original = stored.position != Some(COPIED);
@@ -168,15 +169,15 @@ pub(crate) async fn prepare(
     }
     let resume_position =
         stored.position.filter(|position| can_resume(&state, *position, system.system));
-    if let SlotState::Foreign(text) = state {
-        return Err(Error::permanent(text).with_code(codes::TABLES_SLOT));
+    if let SlotState::Foreign(why) = state {
+        return Err(why.to_error(ErrorKind::Permanent).with_code(codes::TABLES_SLOT));
     }
     if let (Some(position), None) = (stored.position, resume_position) {
         let mode = output.shared.config.snapshot;
         if !can_take_snapshot(mode, stored) {
             let slot = stored.slot.as_ref().unwrap_or(&slot);
             let gap = Gap::new((slot, &state), position, system.system, mode);
-            return Err(Error::permanent(gap.describe(consumer)).with_code(codes::TABLES_SLOT));
+            return Err(gap.describe(consumer).to_error(ErrorKind::Permanent));
         }
         tracing::warn!(
             event = "changes_slot_lost",

@@ -36,11 +36,11 @@ pub(crate) struct TableState {
     pub(crate) partitions: String,
     /// The schema that was last sent to the consumer.
     pub(crate) schema: Option<TableSchema>,
-    /// The table's filter; `None` in state written by a release that left filters to the
+    /// The table's filter; `None` in a state of the first format, whose filter is in the
     /// publication.
     pub(crate) filter: Option<FilterState>,
-    /// The `[[source.table]]` rule's `columns`, `hide` and `hash` at the last catalog poll. Earlier
-    /// releases stored none.
+    /// The `[[source.table]]` rule's `columns`, `hide` and `hash` at the last catalog poll. A state
+    /// of the first format lacks them.
     pub(crate) lists: Option<[Vec<String>; 3]>,
     /// The position at which the columns or the format of the table's key last changed. Older keys
     /// in `change_key` have the former columns or format.
@@ -52,7 +52,7 @@ pub(crate) struct TableState {
     pub(crate) reread: Vec<Vec<String>>,
     /// The error that keeps the snapshot from progressing.
     pub(crate) error: Option<String>,
-    /// The table's metadata at the last catalog poll. Earlier releases stored none.
+    /// The table's metadata at the last catalog poll. A stored state may lack it.
     #[serde(rename = "footprint")]
     pub(crate) metadata: Option<TableMetadata>,
     /// The owner of the table's publication at the last catalog poll.

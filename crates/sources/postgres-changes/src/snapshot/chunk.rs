@@ -91,11 +91,10 @@ impl ChunkRows {
 pub(crate) fn explain(error: tokio_postgres::Error) -> Error {
     let Some(cause) = error.as_db_error() else { return failed(ACTION)(error) };
     match cause.code().code() {
-        "42501" => Error::permanent(format!(
-            "{}; the relay's role needs USAGE on the schema, SELECT on the columns that are sent \
-             or filtered by, and BYPASSRLS if the table has row security",
-            cause.message()
-        )),
+        "42501" => Error::permanent(cause.message().to_owned()).with_remedy(
+            "the relay's role needs USAGE on the schema, SELECT on the columns that are sent or \
+             filtered by, and BYPASSRLS if the table has row security",
+        ),
         "42P01" | "3F000" => Error::transient(cause.message().to_owned()),
         code if code.starts_with("42") => Error::permanent(cause.message().to_owned()),
         // The server's message is left out, because it may contain a row's value.

@@ -68,9 +68,11 @@ impl HeapCursor {
         let all_pages = count(1)?;
         let can_read_ctid: bool = row.cell(3)?;
         if !can_read_ctid && all_pages > MAX_PAGES_WITHOUT_CTID {
-            return Err(Error::permanent(format!(
-                "the table is large and has no index to page by, so the relay must read it by \
-                 ctid; grant the relay's role SELECT (ctid) ON {}",
+            return Err(Error::permanent(
+                "the table is large and has no index to page by, so the relay must read it by ctid",
+            )
+            .with_remedy(format!(
+                "grant the relay's role SELECT (ctid) ON {}",
                 info.quote_name()
             )));
         }

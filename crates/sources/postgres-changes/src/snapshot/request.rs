@@ -46,10 +46,10 @@ pub(crate) async fn check(
     let ids: Vec<u32> = named.map(|member| member.id).collect();
     let tables = catalog::describe(connections, &ids, &publications).await?;
     let Some(first) = tables.first() else {
-        return Err(Error::permanent(format!(
-            "table {table:?} is not published; write it as schema.table, or add it to the \
-             settings and run postrider init as the table's owner"
-        )));
+        return Err(Error::permanent(format!("table {table:?} is not published")).with_remedy(
+            "write it as schema.table, or add it to the settings and run postrider init as the \
+             table's owner",
+        ));
     };
     if let Some(filter) = filter {
         check_filter(shared, first, filter).await?;
@@ -59,13 +59,15 @@ pub(crate) async fn check(
     let sinks: Vec<_> = known.filter(|name| sink.is_none_or(|sink| sink == name)).collect();
     if sinks.is_empty() {
         let which = sink.map_or("no sink has".to_owned(), |sink| format!("sink {sink} has not"));
-        return Err(Error::permanent(format!("{which} started yet; run the relay first")));
+        return Err(
+            Error::permanent(format!("{which} started yet")).with_remedy("run the relay first")
+        );
     }
     if filter.is_some() && is_sent_without_key(shared, &sinks, first).await? {
         return Err(Error::permanent(format!(
-            "table {table:?} has no key, so a consumer can't replace some of its rows; request the \
-             snapshot without a condition"
-        )));
+            "table {table:?} has no key, so a consumer can't replace some of its rows"
+        ))
+        .with_remedy("request the snapshot without a condition"));
     }
     let rows = tables.iter().fold(0u64, |sum, info| sum.saturating_add(info.rows));
     let sizes = catalog::measure(connections, &ids).await?;

@@ -35,11 +35,17 @@ pub(crate) fn advise(info: &TableInfo, rule: &TableConfig, key: &[String]) -> Op
         let names = needed.iter().map(|column| quote_identifier(&column.name));
         format!("the columns ({})", names.collect::<Vec<_>>().join(", "))
     };
-    Some(codes::SNAPSHOT_RIGHTS.notice(format!(
-        "this role can't read all rows of table {:?}, so a snapshot would fail; grant it USAGE on \
-         the schema and SELECT on {grant}, and BYPASSRLS if the table has row security",
-        info.name()
-    )))
+    Some(
+        codes::SNAPSHOT_RIGHTS
+            .notice(format!(
+                "this role can't read all rows of table {:?}, so a snapshot would fail",
+                info.name()
+            ))
+            .with_remedy(format!(
+                "grant it USAGE on the schema and SELECT on {grant}, and BYPASSRLS if the table \
+                 has row security"
+            )),
+    )
 }
 
 #[cfg(test)]

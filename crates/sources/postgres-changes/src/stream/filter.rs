@@ -139,10 +139,13 @@ pub(super) fn to_rows(message: &Message) -> Option<Rows<'_>> {
 
 pub(super) fn describe_undecided(table: &Table, reason: &str) -> Error {
     Error::transient(format!(
-        "table {:?} waits, because its filter {:?} can't be applied: {reason}; correct `filter` \
-         in the [[source.table]] named {:?}, then run postrider init and postrider reload",
+        "table {:?} waits, because its filter {:?} can't be applied: {reason}",
         table.schema.name,
-        table.rule.filter.as_deref().unwrap_or_default(),
+        table.rule.filter.as_deref().unwrap_or_default()
+    ))
+    .with_remedy(format!(
+        "correct `filter` in the [[source.table]] named {:?}, then run postrider init and \
+         postrider reload",
         table.rule.name
     ))
     .with_code(codes::TABLES_ENTRY)

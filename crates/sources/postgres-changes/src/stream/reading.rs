@@ -150,8 +150,9 @@ impl<'a> ChunkReader<'a> {
         match count {
             0 => Ok(()),
             count => Err(Error::transient(format!(
-                "{count} transactions that wrote to the table are still open; see pg_stat_activity"
-            ))),
+                "{count} transactions that wrote to the table are still open"
+            ))
+            .with_remedy("see pg_stat_activity")),
         }
     }
 

@@ -183,10 +183,10 @@ fn refuse_hashed_columns(
     for Column { name, .. } in &relation.columns {
         if find_visibility(schema, rule, name) == Visibility::Hashed {
             return Err(Error::permanent(format!(
-                "column {name:?} of {:?} is hidden and is now part of the table's key; move it \
-                 from the `hide` list to the `hash` list, and set hash_secret",
+                "column {name:?} of {:?} is hidden and is now part of the table's key",
                 schema.name
-            )));
+            ))
+            .with_remedy("move it from the `hide` list to the `hash` list, and set hash_secret"));
         }
     }
     Ok(())

@@ -7,7 +7,7 @@
 //! Invariant: an added unique index does not change a key, and a key that the relay picks from a
 //! unique index never shows a column that the rule leaves out.
 
-use postrider_core::{Error, Result};
+use postrider_core::{Error, Notice, Result};
 use postrider_postgres_replication::pgoutput::{Column, Relation};
 
 use crate::catalog::{TableInfo, UniqueIndex};
@@ -45,10 +45,12 @@ impl KeyChoice<'_> {
                 .find(|name| !info.find_column(name).is_some_and(|column| column.is_published))
         {
             return Err(Error::permanent(format!(
-                "`key` names column {name:?}, which the changes of table {:?} lack; correct its \
-                 [[source.table]], then run postrider init and postrider reload",
+                "`key` names column {name:?}, which the changes of table {:?} lack",
                 info.name()
-            )));
+            ))
+            .with_remedy(
+                "correct its [[source.table]], then run postrider init and postrider reload",
+            ));
         }
         // A change from before the named columns existed keeps the key that it had.
         let previous = if named.is_empty() { None } else { self.fit(self.previous) };
@@ -184,16 +186,19 @@ pub(crate) fn has_old_rows(rule: &TableConfig) -> bool {
 }
 
 /// Returns what is wrong with a `[[source.table]]` rule's `key`, whatever its table.
-pub(crate) fn find_problem(rule: &TableConfig) -> Option<String> {
+pub(crate) fn find_problem(rule: &TableConfig) -> Option<Notice> {
     rule.key.iter().enumerate().find_map(|(index, name)| {
         if rule.key[..index].contains(name) {
-            return Some(format!("key: column {name:?} is named twice; remove one"));
+            return Some(
+                Notice::new(None, format!("column {name:?} is named twice"))
+                    .with_remedy("remove one"),
+            );
         }
         rule.hide.contains(name).then(|| {
-            format!(
-                "key: column {name:?} is hidden, but a key is always sent; move it from the `hide` \
-                 list to the `hash` list, or choose another key"
-            )
+            Notice::new(None, format!("column {name:?} is hidden, but a key is always sent"))
+                .with_remedy(
+                    "move it from the `hide` list to the `hash` list, or choose another key",
+                )
         })
     })
 }

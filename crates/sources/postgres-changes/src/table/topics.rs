@@ -7,6 +7,8 @@
 
 use std::collections::HashMap;
 
+use postrider_core::Notice;
+
 /// A table, and the parts of its name that its topic's template uses.
 struct Owner {
     id: u32,
@@ -43,18 +45,23 @@ impl TopicOwners {
     }
 
     /// Returns a message, with the remedy, if another table has this table's topic by accident.
-    pub(crate) fn find_collision(&self, table: TableTopic<'_>) -> Option<String> {
+    pub(crate) fn find_collision(&self, table: TableTopic<'_>) -> Option<Notice> {
         let parts = table.list_parts();
         let differs = |(one, two): (&Option<String>, &Option<String>)| {
             one.as_ref().zip(two.as_ref()).is_some_and(|(one, two)| one != two)
         };
         let mut others = self.0.get(table.topic)?.iter().filter(|other| other.id != table.id);
         let other = others.find(|other| other.parts.iter().zip(&parts).any(differs))?;
-        Some(format!(
-            "it would share the topic {:?} with table {:?}; put a [[source.table]] with its exact \
-             name and another `topic` first, then run postrider init and postrider reload",
-            table.topic, other.name
-        ))
+        Some(
+            Notice::new(
+                None,
+                format!("it would share the topic {:?} with table {:?}", table.topic, other.name),
+            )
+            .with_remedy(
+                "put a [[source.table]] with its exact name and another `topic` first, then run \
+                 postrider init and postrider reload",
+            ),
+        )
     }
 }
 

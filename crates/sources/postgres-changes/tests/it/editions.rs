@@ -1,26 +1,26 @@
-//! A source keeps the tables, topics, keys and hashes of the release that started it.
+//! A source keeps the tables, topics, keys and hashes of the edition that it started with.
 
 use postrider_core::{Checkpoints, Leases, Secret};
 use postrider_source_postgres_changes::*;
 
 use crate::support::{Fixture, TestConsumer, configure, parse, texts};
 
-/// Release 1516d68 stored no edition, and no `lists` in a table's state.
-const AS_FIRST_RELEASE: &str = "DELETE FROM postrider.change_setup;
+/// The first stored format has no edition, and no `lists` in a table's state.
+const TO_FIRST_FORMAT: &str = "DELETE FROM postrider.change_setup;
     UPDATE postrider.change_state SET state = (state::jsonb - 'lists')::json";
 const PUBLISHED: &str = "SELECT string_agg(prrelid::regclass::text, ' '
     ORDER BY prrelid::regclass::text COLLATE \"C\") FROM pg_publication_rel";
 const TWINS: &str = r#"CREATE TABLE "订单" (id int PRIMARY KEY);
     CREATE TABLE "客户" (id int PRIMARY KEY);"#;
 
-/// Starts a sink under the first edition, and leaves what that release would have stored.
-async fn start_as_first_release(fixture: &Fixture, config: ChangesConfig) -> TestConsumer {
+/// Starts a sink under the first edition, and leaves its state in the first format.
+async fn start_in_first_format(fixture: &Fixture, config: ChangesConfig) -> TestConsumer {
     let mut consumer = fixture.start(config.edition(1)).await;
     consumer.finish_snapshots().await;
     consumer.entries.clear();
     consumer.kill();
     fixture.sql.wait_until("SELECT NOT bool_or(active) FROM pg_replication_slots").await;
-    fixture.sql.run(AS_FIRST_RELEASE).await;
+    fixture.sql.run(TO_FIRST_FORMAT).await;
     consumer
 }
 
@@ -47,7 +47,7 @@ async fn a_child_stays_unsent_and_is_named_until_the_owner_opts_in() {
     )
     .await;
     let config = || configure([TableConfig::new("public.person")]);
-    let mut consumer = start_as_first_release(&fixture, config()).await;
+    let mut consumer = start_in_first_format(&fixture, config()).await;
     for id in 1..3 {
         upgrade(&fixture, &mut consumer, config()).await;
         fixture.sql.run(&format!("INSERT INTO person VALUES ({id})")).await;
@@ -55,7 +55,7 @@ async fn a_child_stays_unsent_and_is_named_until_the_owner_opts_in() {
         assert_eq!(fixture.sql.read(PUBLISHED).await, "person");
     }
     let report = consumer.source.report().await.unwrap();
-    assert!(report.uncaptured_tables[0].problem.text.contains("hr.staff"));
+    assert!(report.uncaptured_tables[0].problem.contains("hr.staff"));
     upgrade(&fixture, &mut consumer, config().edition(2)).await;
     assert_eq!(consumer.take_ops(1).await, ["read 100"]);
     upgrade(&fixture, &mut consumer, config()).await;
@@ -68,7 +68,7 @@ async fn topics_and_keys_stay_even_without_init_and_for_tables_that_had_no_row()
         CREATE TABLE price (sku text NOT NULL UNIQUE); INSERT INTO price VALUES ('old');"#;
     let fixture = Fixture::new(&[TWINS, tables].concat()).await;
     let config = || configure([TableConfig::new("public.*")]).envelope(Envelope::Debezium);
-    let mut consumer = start_as_first_release(&fixture, config()).await;
+    let mut consumer = start_in_first_format(&fixture, config()).await;
     for id in 1..3 {
         consumer.kill();
         consumer.source = fixture.open(config()).await;
@@ -101,7 +101,7 @@ async fn a_secret_keeps_its_first_reading_until_it_is_replaced() {
     .await;
     let entry = TableConfig::new("public.customer").hash(texts(&["mail"]));
     let config = |secret: Secret| configure([entry.clone()]).hash_secret(secret);
-    let mut consumer = start_as_first_release(&fixture, config("\u{feff}key".into())).await;
+    let mut consumer = start_in_first_format(&fixture, config("\u{feff}key".into())).await;
     let first = consumer.replica["1"]["mail"].clone();
     for (verbatim, is_kept) in [("\u{feff}key", true), ("${KEY}", false)] {
         upgrade(&fixture, &mut consumer, config(Secret::new("key").with_verbatim(verbatim))).await;
@@ -112,27 +112,32 @@ async fn a_secret_keeps_its_first_reading_until_it_is_replaced() {
 }
 
 #[tokio::test]
-async fn a_filter_stays_on_the_server_until_the_owner_opts_in() {
+async fn init_moves_a_filter_to_the_relay_and_keeps_the_first_edition() {
     let tables = "CREATE TABLE orders (id int PRIMARY KEY);
         CREATE TABLE child (PRIMARY KEY (id)) INHERITS (orders)";
     let fixture = Fixture::new(tables).await;
     let entry = TableConfig::new("public.orders").filter("id < 100");
     let entries = [entry.clone(), TableConfig::new("public.child")];
     let on_server = configure([entry.apply_on(ApplyOn::Server)]);
-    let mut consumer = start_as_first_release(&fixture, on_server).await;
+    let mut consumer = start_in_first_format(&fixture, on_server).await;
     let state = "SELECT count(prqual) || ' ' || bool_or(obj_description(prpubid) LIKE '%relay%')
         FROM pg_publication_rel";
-    upgrade(&fixture, &mut consumer, configure(entries.clone())).await;
-    assert_eq!(fixture.sql.read(state).await, "2 false");
-    upgrade(&fixture, &mut consumer, configure(entries).edition(2)).await;
+    assert_eq!(fixture.sql.read(state).await, "1 false");
+    upgrade(&fixture, &mut consumer, configure(entries)).await;
     assert_eq!(fixture.sql.read(state).await, "0 true");
+    let edition = "SELECT state ->> 'number' FROM postrider.change_setup WHERE kind = 'edition'";
+    assert_eq!(fixture.sql.read(edition).await, "1");
+    consumer.finish_snapshots().await;
+    consumer.entries.clear();
+    fixture.sql.run("INSERT INTO orders VALUES (100), (1)").await;
+    assert_eq!(consumer.take_ops(1).await, ["insert 1"]);
 }
 
 #[tokio::test]
 async fn the_edition_outlasts_the_removal_of_the_last_sink() {
     let fixture = Fixture::new(TWINS).await;
     let config = || configure([TableConfig::new("public.*")]).envelope(Envelope::Debezium);
-    let consumer = start_as_first_release(&fixture, config()).await;
+    let consumer = start_in_first_format(&fixture, config()).await;
     consumer.source.store().release(&consumer.lease).await.unwrap();
     let source = fixture.open(config()).await;
     assert!(source.remove_consumer(&consumer.name).await.unwrap());
@@ -140,10 +145,10 @@ async fn the_edition_outlasts_the_removal_of_the_last_sink() {
 }
 
 #[tokio::test]
-async fn sinks_of_two_releases_need_the_setting() {
+async fn sinks_of_two_editions_need_the_setting() {
     let fixture = Fixture::new("CREATE TABLE orders (id int PRIMARY KEY)").await;
     let config = || configure([TableConfig::new("public.orders")]);
-    start_as_first_release(&fixture, config()).await;
+    start_in_first_format(&fixture, config()).await;
     let later = "INSERT INTO postrider.change_state SELECT outbox, 'later', relation,
         (state::jsonb || '{\"lists\": null}')::json
         FROM postrider.change_state WHERE relation <> 0";
@@ -189,7 +194,7 @@ async fn a_key_gets_debeziums_default_and_escapes_only_when_the_owner_opts_in() 
     consumer.finish_snapshots().await;
     let old = take_address(&mut consumer).await;
     assert!(!old.contains(r#""default":"#) && old.contains('😀'), "{old}");
-    // Release b25f9ff stored no edition.
+    // A source of edition 2 may have no stored edition.
     fixture.sql.run("DELETE FROM postrider.change_setup WHERE kind = 'edition'").await;
     upgrade(&fixture, &mut consumer, configure_with_schemas()).await;
     fixture.sql.run("UPDATE t SET id = 1").await;

@@ -173,8 +173,13 @@ async fn a_truncate_waits_for_the_dead_letters_of_its_table() {
     let mut consumer = fixture.start(stream_only([items()])).await;
     fixture.sql.run("INSERT INTO items VALUES (1)").await;
     let entry = consumer.take_entries(1).await.remove(0);
-    let letter =
-        NewDeadLetter { entry, state: DeadLetterState::Parked, reason: "no".into(), attempts: 1 };
+    let letter = NewDeadLetter {
+        entry,
+        state: DeadLetterState::Parked,
+        reason: "no".into(),
+        attempts: 1,
+        log: Default::default(),
+    };
     let store = consumer.source.store().clone();
     store.park(&consumer.lease, &consumer.name, &[letter]).await.unwrap();
     fixture.sql.run("TRUNCATE items; INSERT INTO items VALUES (2)").await;
@@ -234,8 +239,12 @@ async fn filtered_changes_are_counted_once() {
     let to = consumer.read().await.expect("a batch").position;
     let source = &consumer.source;
     for _ in 0..2 {
-        let advance =
-            source.advance_filtered(&consumer.lease, &consumer.name, &to, Tally::default(), 3);
+        let advance = source.advance(
+            &consumer.lease,
+            &consumer.name,
+            &to,
+            Tally { filtered: 3, ..Tally::default() },
+        );
         advance.await.expect("advanced");
     }
     assert_eq!(source.count_filtered().await.expect("counted")[&consumer.name], 3);

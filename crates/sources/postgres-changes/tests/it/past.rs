@@ -114,17 +114,17 @@ async fn the_remedy_for_a_copy_begins_with_its_protection() {
     source.prepare().await.unwrap();
     fixture.sql.run("CREATE TABLE note (id int)").await;
     let report = source.report().await.unwrap();
-    assert!(report.uncaptured_tables[0].problem.text.contains("; run postrider init"));
+    assert!(report.uncaptured_tables[0].problem.contains("; run postrider init"));
 
     fixture.sql.run("CREATE TABLE person_old (LIKE person)").await;
     let report = source.report().await.unwrap();
     let [note, copy] = &report.uncaptured_tables[..] else { panic!("{report:?}") };
-    assert!(note.problem.text.contains("; first protect the tables"), "{note:?}");
-    let (problem, remedy) = copy.problem.text.split_once("; ").unwrap();
+    assert!(note.problem.contains("; first protect the tables"), "{note:?}");
+    let (problem, remedy) = copy.problem.split_once("; ").unwrap();
     assert!(problem.contains("may hold protected") && problem.contains("password"), "{problem}");
     assert!(remedy.starts_with("if it does, first add the table to `exclude`"), "{remedy}");
     let attention = source.advice(&report).await.unwrap().attention;
-    assert!(attention.contains(&copy.problem.text), "{attention:?}");
+    assert!(attention.contains(&copy.problem), "{attention:?}");
 }
 
 #[tokio::test]

@@ -2,8 +2,7 @@
 //!
 //! Invariant: each test checks what a consumer gets, or what the application can still do.
 
-use postrider_postgres_replication::{Lsn, Walsender};
-use postrider_postgres_session::Connections;
+use postrider_core::Notice;
 use postrider_servers::postgres::{Options, Version};
 use postrider_source_postgres_changes::*;
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
@@ -20,8 +19,8 @@ const PUBLISHED: &str = "SELECT string_agg(prrelid::regclass::text, ' '
     ORDER BY prrelid::regclass::text COLLATE \"C\") FROM pg_publication_rel";
 const RESTRICTED: &str = "SELECT count(prattrs) || ' ' || count(prqual) FROM pg_publication_rel";
 const COMMENT: &str = "SELECT min(obj_description(oid, 'pg_publication')) FROM pg_publication";
-/// The only one that release 1516d68 accepts.
-const FORMER_COMMENT: &str = r#"Made by postrider init for "postrider"."outbox""#;
+/// The comment while no filter applies in the relay alone.
+const PLAIN_COMMENT: &str = r#"Made by postrider init for "postrider"."outbox""#;
 
 async fn create(tables: &str) -> Fixture {
     Fixture::with(Options::new(Version::V15), tables).await
@@ -39,8 +38,8 @@ async fn plan(fixture: &Fixture, config: &ChangesConfig) -> Plan {
     plan_tables(&PostgresConfig::new(fixture.database.url()), config).await.unwrap()
 }
 
-/// Leaves what release 1516d68 has left, and a sink that has read the table.
-async fn start_as_before(
+/// Leaves a row filter about which nothing is stored, and a sink that has read the table.
+async fn start_with_unrecorded_filter(
     fixture: &Fixture,
     entry: TableConfig,
     mode: SnapshotMode,
@@ -65,7 +64,7 @@ async fn hiding_a_column_blocks_no_migration() {
         UPDATE person SET name = 'Bob'";
     fixture.sql.run(migration).await;
     assert_eq!(consumer.take(2).await[1]["after"], json!({"id": 1, "name": "Bob"}));
-    assert_eq!(fixture.sql.read(COMMENT).await, FORMER_COMMENT);
+    assert_eq!(fixture.sql.read(COMMENT).await, PLAIN_COMMENT);
 }
 
 #[tokio::test]
@@ -77,7 +76,8 @@ async fn a_full_identity_is_advised_only_where_updates_work_with_it() {
     let on_server = person().apply_on(ApplyOn::Server).changed_only(true);
     let config = configure([on_server.clone(), TableConfig::new("public.*").changed_only(true)]);
     let tables = plan(&fixture, &config).await.tables;
-    let notes: Vec<_> = tables.iter().map(|table| table.notes.join("\n")).collect();
+    let notes: Vec<_> =
+        tables.into_iter().map(|table| Notice::into_texts(table.notes).join("\n")).collect();
     for (notes, words) in notes.iter().zip(["refuses to drop or retype", "theirs", "virtual"]) {
         assert!(notes.contains(words) && !notes.contains("IDENTITY FULL"), "{notes}");
     }
@@ -92,16 +92,17 @@ async fn a_full_identity_is_advised_only_where_updates_work_with_it() {
 async fn init_moves_lists_and_filters_to_the_relay_with_a_backlog_and_no_snapshot() {
     let fixture = create(PERSON).await;
     let entry = person().filter("id in (1, 2, 3) -- few");
-    let mut consumer = start_as_before(&fixture, entry.clone(), SnapshotMode::Initial).await;
+    let mut consumer =
+        start_with_unrecorded_filter(&fixture, entry.clone(), SnapshotMode::Initial).await;
     assert_eq!(fixture.sql.read(RESTRICTED).await, "1 1");
-    assert_eq!(fixture.sql.read(COMMENT).await, FORMER_COMMENT);
+    assert_eq!(fixture.sql.read(COMMENT).await, PLAIN_COMMENT);
     let writer = connect(&fixture.database.url()).await;
     writer.run("BEGIN; INSERT INTO person (id, password) VALUES (12, 'x'), (2, 'x')").await;
     consumer.source = fixture.open(configure([entry.clone()])).await;
     consumer.source.prepare().await.unwrap();
     writer.run("INSERT INTO person (id, password) VALUES (13, 'x'), (3, 'x'); COMMIT").await;
     assert_eq!(fixture.sql.read(RESTRICTED).await, "0 0");
-    assert_ne!(fixture.sql.read(COMMENT).await, FORMER_COMMENT);
+    assert_ne!(fixture.sql.read(COMMENT).await, PLAIN_COMMENT);
     let row = |id: i32| json!({"id": id, "name": null, "age": null});
     let events = consumer.take(2).await;
     assert_eq!([&events[0]["after"], &events[1]["after"]], [&row(2), &row(3)]);
@@ -119,36 +120,31 @@ async fn init_moves_lists_and_filters_to_the_relay_with_a_backlog_and_no_snapsho
 async fn a_filter_that_changes_while_it_moves_causes_a_snapshot() {
     let fixture = create(PERSON).await;
     let entry = person().filter("id > 1");
-    let mut consumer = start_as_before(&fixture, entry, SnapshotMode::Initial).await;
+    let mut consumer = start_with_unrecorded_filter(&fixture, entry, SnapshotMode::Initial).await;
     consumer.source = fixture.open(configure([person().filter("id > 0")])).await;
     consumer.source.prepare().await.unwrap();
     assert_eq!(consumer.take_ops(1).await, ["read 1"]);
 }
 
 #[tokio::test]
-async fn a_filter_stays_on_the_server_while_a_former_relay_is_connected() {
+async fn an_unrecorded_row_filter_stays_on_the_server_until_init_moves_it() {
     let fixture = create(PERSON).await;
     let entry = person().filter("id > 0");
-    let mut consumer = start_as_before(&fixture, entry.clone(), SnapshotMode::Never).await;
+    let mut consumer =
+        start_with_unrecorded_filter(&fixture, entry.clone(), SnapshotMode::Never).await;
     let row = fixture.sql.read("SELECT oid FROM pg_publication_rel").await;
-    // Like such a relay, it holds the slot without the advisory lock.
-    let connections = Connections::new(&PostgresConfig::new(fixture.database.url())).unwrap();
-    let mut former = Walsender::connect(connections.hosts()).await.unwrap();
-    let slot = fixture.sql.read("SELECT slot_name FROM pg_replication_slots").await;
-    let options = [("proto_version", "1".into()), ("publication_names", "postrider_outbox".into())];
-    former.start(&slot, Lsn(0), &options).await.unwrap();
-    let source = fixture.open(configure([entry.clone()])).await;
-    source.prepare().await.unwrap();
-    let notes = &plan(&fixture, &configure([entry])).await.tables[0].notes;
-    assert!(notes.iter().any(|note| note.contains("earlier release")), "{notes:?}");
-    drop(former);
-    fixture.sql.run("INSERT INTO person (id) VALUES (2)").await;
-    assert_eq!(fixture.sql.read("SELECT oid FROM pg_publication_rel").await, row);
-    assert_eq!(fixture.sql.read(COMMENT).await, FORMER_COMMENT);
-    consumer.source = source;
+    consumer.source = fixture.open(configure([entry.clone()])).await;
+    fixture.sql.run("INSERT INTO person (id) VALUES (-1), (2)").await;
     assert_eq!(consumer.take_ops(1).await, ["insert 2"]);
+    assert_eq!(fixture.sql.read("SELECT oid FROM pg_publication_rel").await, row);
+    assert_eq!(fixture.sql.read(COMMENT).await, PLAIN_COMMENT);
+    let notes = &plan(&fixture, &configure([entry])).await.tables[0].notes;
+    let remedy = Some("run postrider init to apply the settings in the relay instead");
+    assert!(notes.iter().any(|note| note.remedy() == remedy), "{notes:?}");
     consumer.source.prepare().await.unwrap();
-    assert_eq!(fixture.sql.read(RESTRICTED).await, "0 0", "a present relay is no obstacle");
+    assert_eq!(fixture.sql.read(RESTRICTED).await, "0 0");
+    fixture.sql.run("INSERT INTO person (id) VALUES (-2), (3)").await;
+    assert_eq!(consumer.take_ops(1).await, ["insert 3"]);
 }
 
 #[tokio::test]

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use postrider_core::Notice;
 use postrider_core::*;
 use postrider_servers::postgres::{Database, Options, Server, Version};
 use postrider_servers::wait::Wait;
@@ -266,7 +267,7 @@ impl TestConsumer {
 
     pub(crate) async fn list_attention(&self) -> Vec<String> {
         let report = self.source.report().await.expect("a report");
-        self.source.advice(&report).await.expect("advice").attention
+        Notice::into_texts(self.source.advice(&report).await.expect("advice").attention)
     }
 }
 

@@ -78,13 +78,18 @@ impl MirrorTarget {
         };
         let scheme = database.url.expose().trim().split_once("://").map(|(scheme, _)| scheme);
         if scheme.is_some_and(|scheme| OBJECT_STORAGE.contains(&scheme)) {
-            let text = "object storage is not supported yet; use a file or a PostgreSQL database";
-            return Some(text.to_owned().into());
+            let problem = Notice::new(None, "object storage is not supported yet");
+            return Some(problem.with_remedy("use a file or a PostgreSQL database"));
         }
         let error = parse_address(database).err()?;
         let is_unclear = can_be_path && !has_address_form(database.url.expose());
         let other = if is_unclear { ", or a path that begins with / or ./" } else { "" };
-        Some(Notice { code: error.code(), text: format!("{error}{other}") })
+        Some(match error.remedy() {
+            Some(remedy) => {
+                Notice::new(error.code(), error.problem()).with_remedy(format!("{remedy}{other}"))
+            }
+            None => Notice::new(error.code(), format!("{error}{other}")),
+        })
     }
 
     fn is_same_as(&self, other: &Self) -> bool {
@@ -110,8 +115,9 @@ pub(super) fn check_mirrors(all: &[(String, MirrorTarget)]) -> Result<()> {
             Some(key) => Error::for_setting(key, problem),
             None => Error::for_setting("mirrors", format!("{name}: {problem}")),
         };
-        if let Some(Notice { code, text }) = target.find_problem(single.is_none()) {
-            return Err(refuse(text).with_code(code));
+        if let Some(found) = target.find_problem(single.is_none()) {
+            let error = refuse(found.problem().to_owned()).with_code(found.code);
+            return Err(error.with_remedy(found.remedy().unwrap_or_default()));
         }
         let mut earlier = all.iter().take(at);
         if let Some((twin, _)) = earlier.find(|one| one.0 == *name || one.1.is_same_as(target)) {

@@ -249,13 +249,13 @@ impl OpenRequest<'_> {
                     return Err(Error::new(
                         error.kind(),
                         format!(
-                            "the database has no checkpoint of {}, and {} can't be read: {}; fix \
-                             the mirror, or remove it from [source]",
+                            "the database has no checkpoint of {}, and {} can't be read: {}",
                             self.consumer,
                             mirror.describe(),
                             error.chain()
                         ),
                     )
+                    .with_remedy("fix the mirror, or remove it from [source]")
                     .with_code(codes::WAL_MIRROR));
                 }
                 Finding::Unreadable(error) => tracing::warn!(
@@ -346,8 +346,11 @@ impl Mirrors {
 /// table holds these messages, so it can't read them again.
 fn lost_messages_error(consumer: &ConsumerName, selection: &str, why: &str) -> Error {
     Error::corrupt(format!(
-        "messages for {consumer} may be lost: the database has no checkpoint, and the mirror \
-         can't be used ({why}); to accept the loss, run {} and start with from = \"now\"",
+        "messages for {consumer} may be lost: the database has no checkpoint, and the mirror can't \
+         be used ({why})"
+    ))
+    .with_remedy(format!(
+        "to accept the loss, run {} and start with from = \"now\"",
         format_removal(consumer, selection)
     ))
 }

@@ -34,8 +34,8 @@ pub(crate) struct MirrorEntry {
     history: Vec<StoredBranch>,
     lsn: String,
     ordinal: u32,
-    /// The end of the log when the seal was written. Earlier releases read it: after a failover
-    /// they use the mirrored checkpoint only if the new primary has the log up to here.
+    /// The end of the log when the seal was written. It belongs to the stored format, and to the
+    /// input of the checksum.
     parked_by: String,
     base: Option<StoredBase>,
     after: Vec<StoredBlock>,
@@ -107,7 +107,7 @@ impl MirrorTag {
     }
 }
 
-/// The UUID version of a seal that ends with a checksum. Earlier releases wrote version 4.
+/// The UUID version of a seal that ends with a checksum. A stored seal of version 4 has none.
 const WITH_CHECKSUM: usize = 8;
 
 /// Returns a short hash. It detects accidental changes, not forgeries.
@@ -373,7 +373,7 @@ pub(super) mod tests {
             change(&mut changed);
             assert!(!changed.is_intact(), "{changed:?}");
         }
-        assert!(MirrorEntry { seal: Uuid::new_v4(), ..good }.is_intact(), "of an earlier release");
+        assert!(MirrorEntry { seal: Uuid::new_v4(), ..good }.is_intact(), "it has no checksum");
     }
 
     #[test]

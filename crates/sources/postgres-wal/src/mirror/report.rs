@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use postrider_core::{ConsumerName, Result};
+use postrider_core::{ConsumerName, Notice, Result};
 
 use super::Mirror;
 use super::facts::SourceInfo;
@@ -35,7 +35,7 @@ pub struct MirrorReport {
     /// The consumers' checkpoints, sorted by name.
     pub consumers: Vec<MirroredConsumer>,
     /// Why the mirror can't be read, or why this process can't write it.
-    pub trouble: Option<String>,
+    pub trouble: Option<Notice>,
 }
 
 /// The state of one mirror as this process knows it, without reading the mirror.
@@ -50,7 +50,7 @@ pub struct MirrorState {
     /// serves; zero where it is up to date.
     pub behind: Vec<(ConsumerName, Duration)>,
     /// Why the last check or write failed.
-    pub trouble: Option<String>,
+    pub trouble: Option<Notice>,
 }
 
 impl Mirror {
@@ -74,7 +74,7 @@ impl Mirror {
         let listed = match failure {
             // The mirror is known to fail, so reading it would only make the caller wait.
             Some(failure) => Err(failure),
-            None => self.list_consumers(wal).await.map_err(|error| error.chain()),
+            None => self.list_consumers(wal).await.map_err(|error| error.to_notice()),
         };
         let trouble = listed.as_ref().err().cloned();
         let name = self.name.clone();

@@ -130,11 +130,9 @@ impl Mirrors {
             if is_usable {
                 Ok(())
             } else {
-                Err(Error::permanent(format!(
-                    "{}; fix the mirror, or remove it from [source]",
-                    causes.join(", and ")
-                ))
-                .with_code(codes::WAL_MIRROR))
+                Err(Error::permanent(causes.join(", and "))
+                    .with_remedy("fix the mirror, or remove it from [source]")
+                    .with_code(codes::WAL_MIRROR))
             }
         })
     }
@@ -155,8 +153,10 @@ impl Mirrors {
             was_known |= answer.map_err(|error| {
                 let name = mirror.describe();
                 let cause = error.chain();
-                let text = format!("remove {consumer} from {name}: {cause}; repeat the command");
-                Error::new(error.kind(), text).with_code(codes::WAL_MIRROR)
+                let text = format!("remove {consumer} from {name}: {cause}");
+                Error::new(error.kind(), text)
+                    .with_remedy("repeat the command")
+                    .with_code(codes::WAL_MIRROR)
             })?;
         }
         Ok(was_known)

@@ -3,7 +3,7 @@
 //! Invariant: only a slot that can't be read is dropped, and only this relay's own connection is
 //! ended.
 
-use postrider_core::{Error, Result};
+use postrider_core::{Error, ErrorKind, Result};
 use postrider_postgres_connect::error::code_of;
 use postrider_postgres_replication::{Lsn, SlotKind, SlotSnapshot, System, Walsender};
 use postrider_postgres_session::log::{
@@ -38,7 +38,7 @@ impl SessionHistory {
         cause: Error,
     ) -> Error {
         if !self.failures.record(end) {
-            return Error::transient(cause.chain()).with_code(cause.code());
+            return cause.to_notice().to_error(ErrorKind::Transient);
         }
         let remedy = match choose_remedy(wal, mapping).await {
             Ok(remedy) => remedy,
@@ -130,8 +130,8 @@ pub(super) async fn find_slot(
             );
             drop_slot(connections, slot).await.map_err(to_transient)?;
         }
-        SlotState::Foreign(text) => {
-            return Err(Error::transient(text).with_code(codes::SLOT_FOREIGN));
+        SlotState::Foreign(why) => {
+            return Err(why.to_error(ErrorKind::Transient).with_code(codes::SLOT_FOREIGN));
         }
         SlotState::Missing | SlotState::Forming => {}
     }

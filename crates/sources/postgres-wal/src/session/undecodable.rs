@@ -79,19 +79,21 @@ pub(super) async fn choose_remedy(wal: &Wal, mapping: Option<&str>) -> Result<Re
 impl Remedy {
     /// Returns the error for the readers.
     pub(super) fn explain(&self, slot: &str, cause: Error) -> Error {
-        let next = match self {
-            Self::AwaitMapping => return Error::transient(cause.chain()).with_code(cause.code()),
-            Self::ReplaceSlot => {
-                "replacing the slot and reading the rows from the table".to_owned()
+        let problem = format!("replication slot {slot} keeps failing at one position");
+        let error = match self {
+            Self::AwaitMapping => return cause.to_notice().to_error(ErrorKind::Transient),
+            Self::ReplaceSlot => Error::transient(format!(
+                "{problem}; replacing the slot and reading the rows from the table"
+            )),
+            Self::Ask(reason) => {
+                Error::transient(format!("{problem}; the slot is kept because {reason}"))
+                    .with_remedy(format!(
+                        "to discard the slot's unread events, stop the relay and run {}",
+                        format_drop_sql(slot)
+                    ))
             }
-            Self::Ask(reason) => format!(
-                "the slot is kept because {reason}; to discard the slot's unread events, stop \
-                 the relay and run {}",
-                format_drop_sql(slot)
-            ),
         };
-        Error::transient(format!("replication slot {slot} keeps failing at one position; {next}"))
-            .with_source(cause)
+        error.with_source(cause)
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use postrider_app::Outbox;
 use postrider_conformance::source::{LogConsumers, SourceHarness};
 use postrider_conformance::store::Support;
 use postrider_core::{Error, NewEvent, Result, Source};
@@ -44,7 +45,7 @@ impl SourceHarness for Harness {
 
     async fn append(&self, events: &[NewEvent]) {
         let store = &self.cluster.store;
-        let outbox = store.outbox();
+        let outbox = Outbox::new();
         let events = events.to_vec();
         let appended =
             store.transaction(move |tx| Box::pin(async move { outbox.append(tx, &events).await }));

@@ -186,7 +186,7 @@ async fn next_record(sink: &mut TestConsumer) -> Record {
 /// The payloads of the letters that may be sent now.
 async fn read_released(sink: &TestConsumer) -> Vec<u8> {
     let limit = BatchLimit { records: 9, bytes: 1 << 20 };
-    let letters = sink.wal.store().released(&sink.consumer, &partition(), limit).await;
+    let letters = sink.wal.store().released(&sink.consumer, &partition(), None, limit).await;
     let letters = letters.expect("the released ones");
     letters.iter().flat_map(|one| record(&one.entry).event.payload().to_vec()).collect()
 }
@@ -205,6 +205,7 @@ async fn write_dead_letter(sink: &TestConsumer, record: &Record, state: DeadLett
         state,
         reason: "no".into(),
         attempts: 1,
+        log: Default::default(),
     };
     let parked = sink.wal.store().park(&sink.lease, &sink.consumer, &[letter]).await;
     parked.expect("parked")
@@ -226,7 +227,12 @@ async fn a_due_event_comes_through_the_log_and_counts_as_filtered_once() {
     assert_eq!(batch.entries[0].payload(), b"2");
     let TestConsumer { wal, lease, consumer, .. } = &sink;
     for _ in 0..2 {
-        let advance = wal.advance_filtered(lease, consumer, &batch.position, Tally::default(), 1);
+        let advance = wal.advance(
+            lease,
+            consumer,
+            &batch.position,
+            Tally { filtered: 1, ..Tally::default() },
+        );
         advance.await.expect("advanced");
     }
     assert_eq!(wal.count_filtered().await.expect("counted")[consumer], 1);

@@ -51,7 +51,7 @@ const NUMBERED: &str =
     "SELECT postrider.adopt_table('app.outboxevent', '{\"number\": \"number\"}')";
 const PUBLISH_ALL: &str =
     "CREATE PUBLICATION postrider_outboxevent FOR TABLE app.outboxevent WITH (publish = insert)";
-/// A publication with a column list, as older versions made it.
+/// A publication with a column list.
 const PUBLISH_MAPPED: &str = "CREATE PUBLICATION postrider_outboxevent FOR TABLE app.outboxevent
     (id, aggregatetype, aggregateid, type, payload, postrider_xid, postrider_seq)
     WITH (publish = insert)";
@@ -355,7 +355,8 @@ async fn without_transaction_ids_all_rows_come_again_with_the_same_ids(version: 
     let (cluster, session) = adopt_table(version, NUMBERED).await;
     let wal = open_wal(&cluster, "outboxevent").await;
     let report = wal.report().await.expect("asked");
-    let warnings = wal.advice(&report, None).await.expect("asked").weaker.join("\n");
+    let warnings = wal.advice(&report, None).await.expect("asked").weaker;
+    let warnings = postrider_core::Notice::into_texts(warnings).join("\n");
     for part in ["app.outboxevent has no transaction ids", "the same ids", "add_columns => true"] {
         assert!(warnings.contains(part), "{part}: {warnings}");
     }

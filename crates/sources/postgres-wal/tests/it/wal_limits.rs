@@ -173,7 +173,7 @@ async fn find_remedy(wal: &PostgresWal) -> Option<String> {
     let advice = wal.advice(&wal.report().await.expect("report"), None).await.expect("advice");
     let finding =
         advice.weaker.iter().chain(&advice.attention).find(|text| text.contains("emit"))?;
-    Some(finding.split_once("run: ").expect("a statement").1.to_owned())
+    Some(finding.remedy().expect("a remedy").split_once("run: ").expect("a statement").1.to_owned())
 }
 
 async fn the_advised_statement_leaves_emit_to_emitters_alone(version: Version) {

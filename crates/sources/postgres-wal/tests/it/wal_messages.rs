@@ -107,7 +107,8 @@ async fn messages_lost_with_a_slot_are_reported_and_not_skipped(version: Version
         report.slot = slot;
         report.consumers[0].catches_up = true;
         let advice = wal.advice(&report, None).await.expect("advice");
-        let text = [advice.attention, advice.weaker].concat().join("\n");
+        let text = postrider_core::Notice::into_texts([advice.attention, advice.weaker].concat())
+            .join("\n");
         assert!(text.contains(loss), "{text}");
         assert!(text.contains("exceeds the limit, unread messages are lost"), "{text}");
         assert!(!text.contains("from the table"), "{text}");

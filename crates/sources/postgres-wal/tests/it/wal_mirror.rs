@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use postrider_app::Outbox;
 use postrider_core::*;
 use postrider_servers::postgres::{Database, Server, Version};
 use postrider_servers::wait::Wait;
@@ -249,7 +250,7 @@ async fn an_outbox_that_was_made_anew_is_read_from_its_beginning(version: Versio
         session.batch_execute(sql).await.expect("dropped");
         let store = open_store(&cluster.database.url()).await;
         let events = [event("k", "2"), event("k", "3")];
-        let outbox = store.outbox();
+        let outbox = Outbox::new();
         let appended = store
             .transaction(move |tx| Box::pin(async move { outbox.append(tx, &events).await }))
             .await;
@@ -397,7 +398,7 @@ async fn a_promoted_standby_without_the_dead_letters_refuses_the_copy(version: V
     let mut first = start_consumer(&cluster, &place, StartFrom::Oldest).await;
     let standby = create_lagging_standby(&cluster, &mut first).await;
     let last = read_five_events(&mut first).await;
-    let tally = Tally { published: 4, parked: 1 };
+    let tally = Tally { published: 4, parked: 1, filtered: 0 };
     first.wal.advance(&first.lease, &first.consumer, &last, tally).await.expect("advanced");
     wait_until_mirrored(&first).await;
     drop(first);

@@ -150,7 +150,7 @@ impl RecordingConsumer {
         let Some(position) = position else { return };
         let count = count.min(self.unconfirmed.len());
         let sink = self.sink.as_mut().expect("a process");
-        let tally = Tally { published: count as u64, parked: 0 };
+        let tally = Tally { published: count as u64, ..Tally::default() };
         let wait = Wait::new("it is confirmed", PATIENCE);
         loop {
             match sink.wal.advance(&sink.lease, &sink.consumer, &position, tally).await {

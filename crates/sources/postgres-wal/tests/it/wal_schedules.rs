@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use postrider_app::Outbox;
 use postrider_core::*;
 use postrider_servers::postgres::{Options, Server, Version};
 use postrider_store_postgres::PostgresStore;
@@ -82,7 +83,7 @@ async fn write(store: PostgresStore, seed: u64, writer: u64) {
             .collect();
         let hold = Duration::from_millis(rng.random_range(0..2) * rng.random_range(0..60));
         let is_kept = rng.random_range(0..5) != 0;
-        let outbox = store.outbox();
+        let outbox = Outbox::new();
         let done: Result<()> = store
             .transaction(move |tx| {
                 Box::pin(async move {

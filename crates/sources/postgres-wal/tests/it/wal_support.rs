@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use postrider_app::Outbox;
 use postrider_core::*;
 use postrider_servers::postgres::{Database, Options, Server, Version};
 use postrider_servers::wait::Wait;
@@ -63,7 +64,7 @@ impl Cluster {
 
     pub(crate) async fn append(&self, keys_and_payloads: &[(&str, &str)]) {
         let events: Vec<_> = keys_and_payloads.iter().map(|(key, text)| event(key, text)).collect();
-        let outbox = self.store.outbox();
+        let outbox = Outbox::new();
         let appended = self
             .store
             .transaction(move |tx| Box::pin(async move { outbox.append(tx, &events).await }));
@@ -142,7 +143,7 @@ impl TestConsumer {
     }
 
     pub(crate) async fn confirm(&mut self, to: &Position, published: usize) {
-        let tally = Tally { published: published as u64, parked: 0 };
+        let tally = Tally { published: published as u64, ..Tally::default() };
         self.wal.advance(&self.lease, &self.consumer, to, tally).await.expect("advance");
         self.reader.confirmed(to);
     }

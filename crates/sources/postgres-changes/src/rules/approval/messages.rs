@@ -23,9 +23,11 @@ pub(crate) fn describe(table: &str, columns: &[String]) -> String {
 /// Returns the error with which a sink waits for the approval of these columns.
 pub(crate) fn refuse(table: &str, columns: &[String]) -> Error {
     Error::permanent(format!(
-        "strict mode has no approval for {}; the sink waits, and nothing is lost. Hide what is \
-         private, apply that to a running relay with postrider reload, then run {}",
-        describe(table, columns),
+        "strict mode has no approval for {}; the sink waits, and nothing is lost",
+        describe(table, columns)
+    ))
+    .with_remedy(format!(
+        "hide what is private, apply that to a running relay with postrider reload, then run {}",
         format_command(table)
     ))
     .with_code(codes::TABLES_UNAPPROVED)

@@ -24,7 +24,7 @@ pub(crate) struct Approval {
     /// All columns that the table had at the approval, in the order of their numbers, except
     /// generated columns that the log lacks.
     pub(super) shape: Vec<Column>,
-    /// The highest column number that the table had used. Release 0.1.1 stored none.
+    /// The highest column number that the table had used. A stored record may lack it.
     #[serde(default)]
     pub(super) last_number: i16,
 }

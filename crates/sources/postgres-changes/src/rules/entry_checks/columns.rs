@@ -22,15 +22,17 @@ pub(super) fn check_lists(entry: &TableConfig, tables: &[&TableColumns]) -> Resu
         let is_listed = entry.columns.is_empty() || entry.columns.contains(name);
         let is_key =
             entry.key.contains(name) || tables.iter().any(|table| table.key.contains(name));
-        let problem = if entry.hide.contains(name) {
-            "is in both `hide` and `hash`; remove it from one of them"
+        let (problem, remedy) = if entry.hide.contains(name) {
+            ("is in both `hide` and `hash`", "remove it from one of them")
         } else if !is_listed && !is_key && !tables.is_empty() {
-            "is in `hash` but not in `columns`, so it is not sent; add it to `columns`, or remove \
-             it from `hash`"
+            (
+                "is in `hash` but not in `columns`, so it is not sent",
+                "add it to `columns`, or remove it from `hash`",
+            )
         } else {
             continue;
         };
-        return Err(refuse(entry, &format!("column {name:?} {problem}")));
+        return Err(refuse(entry, &format!("column {name:?} {problem}")).with_remedy(remedy));
     }
     Ok(())
 }
@@ -66,8 +68,8 @@ pub(super) fn check_columns(
             && !is_known(name)
         {
             let subject = if entry.is_pattern() { "a table that it matches" } else { "the table" };
-            let problem = format!("{subject} has no column {name:?}; in `{list}`, {remedy}");
-            return Err(refuse(entry, &problem));
+            let problem = format!("{subject} has no column {name:?}");
+            return Err(refuse(entry, &problem).with_remedy(format!("in `{list}`, {remedy}")));
         }
         if entry.is_pattern() && !exists(name) {
             let reason = format!("none of its tables has the column {name:?} of `{list}`");

@@ -3,7 +3,7 @@
 //! Invariant: a table's `[[source.table]]` rule is recorded as in use only after every check has
 //! passed, and before its first row is encoded.
 
-use postrider_core::{Error, Result, lock};
+use postrider_core::{Error, ErrorKind, Result, lock};
 use postrider_postgres_replication::pgoutput::Relation;
 
 use super::TableBuilder;
@@ -64,18 +64,22 @@ impl TableBuilder {
         self.rules.check_overruled(&table.rule, &names, shown, &used.key)
     }
 
-    /// Refuses a table that a rename or an earlier release has given another table's topic.
+    /// Refuses a published table that has another table's topic, for example after a rename.
     fn check_topic(&self, table: &Table, relation: &Relation) -> Result<()> {
         let names = [&*relation.namespace, &*relation.name];
         let template = &table.rule.topic;
         let own = TableTopic { id: table.id, names, template, topic: &table.schema.topic };
         let Some(problem) = self.topics.find_collision(own) else { return Ok(()) };
-        Err(Error::permanent(format!(
-            "the sink waits at a change of table {:?}: {problem}. If the table no longer has that \
-             name, end the entry's name with *",
-            table.schema.name
-        ))
-        .with_code(codes::TABLES_ENTRY))
+        let remedy = format!(
+            "{}. If the table no longer has that name, end the entry's name with *",
+            problem.remedy().unwrap_or_default()
+        );
+        let prefix = format!("the sink waits at a change of table {:?}: ", table.schema.name);
+        Err(problem
+            .prefixed(&prefix)
+            .with_remedy(remedy)
+            .to_error(ErrorKind::Permanent)
+            .with_code(codes::TABLES_ENTRY))
     }
 }
 
@@ -98,9 +102,10 @@ fn check_protected(
         if !is_known && (is_named && rule.columns.is_empty() || has_other_case()) {
             return Err(Error::permanent(format!(
                 "[[source.table]] {:?} can never apply: table {:?} has no column {name:?}, so its \
-                 rows wait; correct `hide` and `hash`, and run postrider reload",
+                 rows wait",
                 rule.name, table.schema.name
             ))
+            .with_remedy("correct `hide` and `hash`, and run postrider reload")
             .with_code(codes::TABLES_PRIVACY));
         }
     }

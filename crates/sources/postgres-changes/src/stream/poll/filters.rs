@@ -39,7 +39,7 @@ fn decide_binding(
     if state.filter.is_some() {
         return Binding { filter, selects_other_rows: is_changed && is_captured };
     }
-    // A release that stored no filter had it in the publication. A change of the publication is
+    // A state without a stored filter has it in the publication. A change of the publication is
     // noticed separately, so it starts no snapshot here.
     filter.is_adopted |= is_on_server;
     filter.was_on_server |= is_captured;

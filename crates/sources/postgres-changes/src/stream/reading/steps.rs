@@ -87,9 +87,8 @@ impl ChunkReader<'_> {
         info: TableInfo,
     ) -> Result<()> {
         if info.publication.is_none() {
-            return Err(Error::transient(
-                "the table is not in the publication; run postrider init",
-            ));
+            return Err(Error::transient("the table is not in the publication")
+                .with_remedy("run postrider init"));
         }
         let table = self.builder.build_from_catalog(self.states, &info).await?;
         let table =
