@@ -52,6 +52,23 @@ fn an_unknown_key_is_named_with_the_nearest_valid_one() {
     );
 }
 
+/// Ignoring such a key would run the sink with a default that the operator did not choose.
+#[test]
+fn a_key_with_a_unit_in_its_name_is_refused_with_its_place() {
+    assert_refused(
+        &format!("{GOOD}rotate_seconds = 3600\n"),
+        &["postrider.toml:8:1: sink[0].rotate_seconds: unknown key"],
+    );
+    #[cfg(feature = "webhook")]
+    assert_refused(
+        &format!(
+            "{GOOD}[[sink]]\nkind = 'webhook'\nurl = 'https://h.invalid/'\nunsigned = true\n\
+             timeout_ms = 1500\n"
+        ),
+        &["postrider.toml:12:1: sink[1].timeout_ms: unknown key"],
+    );
+}
+
 #[test]
 fn a_wrong_type_is_named_with_what_to_write() {
     assert_refused(

@@ -8,8 +8,9 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
+use postrider_app::Outbox;
 use postrider_core::{
-    ContentType, EventType, Headers, Key, NewEvent, TRACEPARENT, Topic, TraceContext,
+    ContentType, EventId, EventType, Headers, Key, NewEvent, TRACEPARENT, Topic, TraceContext,
 };
 use postrider_servers::receiver;
 use postrider_servers::relay::{Log, RelayProcess, remove_settings};
@@ -183,13 +184,14 @@ pub(crate) fn build_event(key: &str, topic: &str, payload: (&str, String)) -> Ne
     .expect("valid")
 }
 
-/// Appends these events in one transaction.
-pub(crate) fn save(database: &Path, events: &[NewEvent]) {
+/// Appends these events in one transaction, and returns their ids.
+pub(crate) fn save(database: &Path, events: &[NewEvent]) -> Vec<EventId> {
     let mut connection = Connection::open(database).expect("opened");
     connection.busy_timeout(Duration::from_secs(30)).expect("set");
     let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).expect("begun");
-    postrider_store_sqlite::Outbox::default().append(&tx, events).expect("appended");
+    let ids = Outbox::new().append_blocking(&tx, events).expect("appended");
     tx.commit().expect("committed");
+    ids
 }
 
 /// A process that goes on; killed when dropped.

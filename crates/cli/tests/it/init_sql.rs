@@ -91,7 +91,7 @@ fn a_script_for_other_tables_is_refused() {
         let error = database.psql(&script).expect_err(remedy).to_string();
         assert!(error.contains(remedy), "{remedy}");
     }
-    for (from, remedy) in [("12", "postrider init"), ("999", "newer program")] {
+    for (from, remedy) in [("5", "--from-version 12"), ("999", "newer program")] {
         let flags = ["init", "--sql", "--from-version", from];
         Home::new().postrider(&flags).expect(1).expect_stderr(&[remedy]);
     }

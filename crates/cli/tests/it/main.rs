@@ -134,8 +134,6 @@ mod tls;
 mod tls_listener;
 #[cfg(all(unix, feature = "otlp"))]
 mod traces;
-#[cfg(unix)]
-mod upgrade;
 mod usage;
 #[cfg(all(unix, feature = "postgres"))]
 mod verify;

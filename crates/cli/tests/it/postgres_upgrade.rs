@@ -10,28 +10,21 @@ const USES: &str = "CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql
         AS 'BEGIN RETURN NEW; END';
     CREATE TRIGGER note AFTER INSERT ON postrider.outbox FOR EACH ROW EXECUTE FUNCTION note();
     CREATE TABLE orders (id integer PRIMARY KEY); SELECT postrider.setup_feed('orders')";
-const REMEDY: &str = "ALTER FUNCTION public.note() SET search_path = public, pg_temp";
 
 #[test]
 #[ignore = "needs: postgres"]
-fn init_names_what_needs_a_statement_once_and_the_upgraded_schema_can_be_removed() {
-    for is_json in [false, true] {
-        let database = shared(Version::V15).expect("a server");
-        database.psql(&[VERSION_12, USES].concat()).expect("version 12");
-        let home = Home::new();
-        let config = format!("[source]\nkind = 'postgres-feed'\nurl = '{}'\n", database.url());
-        home.write("postrider.toml", config);
-        let args: &[&str] = if is_json { &["init", "--json"] } else { &["init"] };
-        let mut shown = home.postrider(args).expect(0).out;
-        if is_json {
-            let json: serde_json::Value = serde_json::from_str(&shown).expect("JSON");
-            shown = json["warnings"].to_string();
-        }
-        assert!(shown.contains(REMEDY), "{shown}");
-        assert!(!home.postrider(args).expect(0).out.contains(REMEDY));
-
-        home.postrider(&["init", "--remove", "--yes", "--force"]).expect(0);
-        let is_gone = database.psql("SELECT to_regnamespace('postrider') IS NULL");
-        assert_eq!(is_gone.expect("asked").trim(), "t");
+fn init_upgrades_once_and_the_upgraded_schema_can_be_removed() {
+    let database = shared(Version::V15).expect("a server");
+    database.psql(&[VERSION_12, USES].concat()).expect("version 12");
+    let home = Home::new();
+    let config = format!("[source]\nkind = 'postgres-feed'\nurl = '{}'\n", database.url());
+    home.write("postrider.toml", config);
+    for is_upgraded in [true, false] {
+        let shown = home.postrider(&["init"]).expect(0).out;
+        assert_eq!(shown.contains("upgraded the tables from version 12"), is_upgraded, "{shown}");
     }
+
+    home.postrider(&["init", "--remove", "--yes", "--force"]).expect(0);
+    let is_gone = database.psql("SELECT to_regnamespace('postrider') IS NULL");
+    assert_eq!(is_gone.expect("asked").trim(), "t");
 }

@@ -791,7 +791,7 @@ fn a_copy_of_the_checkpoints_stands_in_for_lost_ones() {
         });
         stop(relay);
         let log = fixture.read_status()["log"].clone();
-        let copy = &log["mirror"]["consumers"][0];
+        let copy = &log["mirrors"][0]["consumers"][0];
         assert_eq!(copy["consumer"], "jsonl");
         assert_eq!(copy["place"], log["consumers"][0]["place"], "whole at a clean end");
         let shown = fixture.home.postrider(&["status"]).expect(0).out;

@@ -310,3 +310,22 @@ fn a_configuration_that_would_expose_or_lose_events_is_refused_at_its_line() {
     home.postrider(&["config", "check"]).expect(0);
     home.postrider(&["run"]).expect(2).expect_stderr(&["postrider serve"]);
 }
+
+#[test]
+fn a_sink_may_be_named_like_a_reader_unless_one_keeps_its_cursor_under_that_name() {
+    let home = Home::with_outbox();
+    let sink = |name| format!("[[sink]]\nkind = 'jsonl'\npath = 'a'\nname = '{name}'\n");
+    let head = format!("[source]\nkind = 'sqlite'\nurl = 'app.db'\n[admin]\nlisten = 'off'\n");
+    let serve = format!(
+        "[serve]\nlisten = '127.0.0.1:0'\n[[serve.reader]]\nname = 'a'\nkeep_cursor = true\n\
+         token = '{TOKEN}'\n"
+    );
+    home.write("postrider.toml", format!("{head}{}{serve}", sink("feed:b")));
+    let relay = home.start(&["run"]);
+    relay.wait_for_line("relay_started");
+    // The file no longer has the reader, but the running relay does.
+    home.write("postrider.toml", format!("{head}{}", sink("feed:a")));
+    home.postrider(&["config", "check"]).expect(0);
+    relay.send_signal(Signal::HUP);
+    relay.wait_for_line("keeps its cursor under this name");
+}

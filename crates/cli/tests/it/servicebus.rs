@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use postrider_core::{ContentType, EventType, Key, NewEvent, Topic};
 use postrider_servicebus_emulator::{Config, Emulator, Entity};
-use postrider_store_sqlite::rusqlite::{Connection, TransactionBehavior};
 use rustix::process::Signal;
 
-use crate::harness::{Home, eventually};
+use crate::harness::{Home, eventually, save};
 
 const KEYS: usize = 1_000;
 
@@ -55,11 +54,7 @@ fn event(key: &str, event_type: &str, bytes: usize) -> NewEvent {
 }
 
 fn append(home: &Home, events: &[NewEvent]) {
-    let mut connection = Connection::open(home.path("app.db")).expect("opened");
-    connection.busy_timeout(Duration::from_secs(30)).expect("set");
-    let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).expect("begun");
-    postrider_store_sqlite::Outbox::default().append(&tx, events).expect("appended");
-    tx.commit().expect("committed");
+    save(&home.path("app.db"), events);
 }
 
 #[test]

@@ -174,3 +174,17 @@ fn the_systemd_unit_has_an_exposure_of_at_most_2() {
     let done = Command::new("systemd-analyze").args(args).output().expect("systemd is installed");
     assert!(done.status.success(), "{done:?}");
 }
+
+#[cfg(feature = "full")]
+#[test]
+fn a_sink_without_tls_is_refused_until_allow_plain_is_set() {
+    let hook = "kind = 'webhook'\nurl = 'https://h.invalid/'\nunsigned = true\n\
+                proxy = 'http://proxy.invalid:3128'";
+    let bus = "kind = 'servicebus'\nentity = 'q'\nconnection_string = 'Endpoint=sb://h.invalid;\
+               SharedAccessKeyName=a;SharedAccessKey=hunter2;UseDevelopmentEmulator=true'";
+    let kafka = "kind = 'kafka'\nbrokers = 'h.invalid:9092'\ntls = false";
+    for sink in [hook, bus, kafka] {
+        check(SQLITE, sink).expect(2).expect_stderr(&["allow_plain = true"]);
+        check(SQLITE, &format!("{sink}\nallow_plain = true")).expect(0);
+    }
+}

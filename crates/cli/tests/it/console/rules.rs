@@ -1,11 +1,9 @@
 //! Filtered events and events for later, as `verify`, `status` and an event's page show them.
 
 use postrider_core::{NewEvent, Timestamp};
-use postrider_store_sqlite::Outbox;
-use postrider_store_sqlite::rusqlite::Connection;
 
 use super::fixture::{Fixture, VIEWER};
-use crate::harness::eventually;
+use crate::harness::{eventually, save};
 
 #[test]
 fn a_filtered_event_balances_and_is_never_called_confirmed() {
@@ -38,11 +36,7 @@ fn an_event_for_later_is_found_and_counted_apart() {
         "Reminder".parse().expect("a type"),
     );
     let event = event.not_before(Timestamp::from_millis(4_102_444_800_000)).build().expect("valid");
-    let mut connection = Connection::open(fixture.home.path("app.db")).expect("opened");
-    let behavior = postrider_store_sqlite::rusqlite::TransactionBehavior::Immediate;
-    let tx = connection.transaction_with_behavior(behavior).expect("begun");
-    let ids = Outbox::default().append(&tx, &[event]).expect("appended");
-    tx.commit().expect("committed");
+    let ids = save(&fixture.home.path("app.db"), &[event]);
 
     assert_eq!(fixture.get(&format!("event?id={}", ids[0]))["later"]["notBefore"], DUE);
     eventually("it is counted", || (fixture.get("overview")["laterEvents"] == 1).then_some(()));

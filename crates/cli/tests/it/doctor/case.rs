@@ -6,8 +6,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use postrider_app::Outbox;
 use postrider_core::{ContentType, EventType, Key, NewEvent, Topic};
-use postrider_store_sqlite::Outbox;
 use postrider_store_sqlite::rusqlite::{Connection, TransactionBehavior};
 
 use super::installation::{Installation, SQLITE, assert_says, stop};
@@ -73,7 +73,7 @@ impl Case {
         let event = NewEvent::builder(key, topic, EventType::new("First").expect("valid"))
             .payload(ContentType::new("application/octet-stream").expect("valid"), "");
         let tx = database.transaction_with_behavior(TransactionBehavior::Immediate).expect("begun");
-        Outbox::default().append(&tx, &[event.build().expect("valid")]).expect("appended");
+        Outbox::new().append_blocking(&tx, &[event.build().expect("valid")]).expect("appended");
         let grow = format!("UPDATE postrider_outbox SET payload = zeroblob({bytes})");
         tx.execute_batch(&grow).expect("grown");
         tx.commit().expect("committed");

@@ -154,8 +154,7 @@ fn the_summaries_of_crashed_relays_do_not_forbid_a_removal() {
 fn the_members_of_a_relay_that_shares_no_summary_are_unknown() {
     let fleet = Tenants::new(2, CONTROL);
     fleet.run("init").expect(0);
-    // A relay of an older release only joins the group and leases slots. The prolonged rows of a
-    // relay that ran alone look the same.
+    // A relay that runs alone shares no summary, and its prolonged rows make it look alive.
     let first = Relay::start(&fleet.home);
     first.wait_for_sample("postrider_fleet_slots_held 16\n");
     first.process.send_signal(Signal::KILL);
