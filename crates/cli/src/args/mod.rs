@@ -615,14 +615,6 @@ Example:
     Plan(SelectionArgs),
     /// Print the JSON Schema of the configuration file
     Schema,
-    /// Replace outdated setting names in the file; comments and layout are kept
-    Upgrade {
-        /// The configuration file (default: the value of --config)
-        file: Option<PathBuf>,
-        /// List the changes without writing the file
-        #[arg(long)]
-        dry_run: bool,
-    },
 }
 
 #[cfg(test)]

@@ -67,7 +67,6 @@ pub(super) fn add_advice(mut answer: Json, warnings: &[Notice], weaker: &[Notice
     answer["warnings"] = Notice::into_texts(warnings.to_vec()).into();
     answer["advice"] = Notice::into_texts(weaker.to_vec()).into();
     let all = warnings.iter().chain(weaker);
-    answer["findings"] =
-        all.map(|one| json!({ "code": one.code_id(), "text": one.text })).collect();
+    answer["findings"] = all.map(|one| json!({ "code": one.code_id(), "text": **one })).collect();
     answer
 }

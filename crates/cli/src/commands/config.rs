@@ -6,8 +6,8 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::{Context, Result};
-use postrider_host::config::{self as configuration, Deployment, Requirement, schema, upgrade};
+use anyhow::Result;
+use postrider_host::config::{Deployment, Requirement, schema};
 use postrider_kinds::KINDS;
 use postrider_settings::{Lookup, Problem, Problems};
 use serde_json::json;
@@ -29,9 +29,6 @@ pub(super) fn run(global: &GlobalArgs, command: ConfigCommand, output: Output) -
         ConfigCommand::New(args) => new_config::run(&global.config, &args, output)?,
         ConfigCommand::Plan(selection) => return plan::run(global, &selection, output),
         ConfigCommand::Schema => output.print_json(&schema::build_schema(KINDS))?,
-        ConfigCommand::Upgrade { file, dry_run } => {
-            upgrade_file(file.as_deref().unwrap_or(&global.config), dry_run, output)?;
-        }
         ConfigCommand::Check { file, skip_references } => {
             let file = file.as_deref().unwrap_or(&global.config);
             let lookup = if skip_references { Lookup::Leave } else { Lookup::Resolve };
@@ -67,43 +64,16 @@ fn check(file: &Path, name: Option<&str>, lookup: Lookup) -> Result<(Deployment,
 }
 
 fn print_usable(deployment: &Deployment, content: &str, output: Output) -> Result<()> {
-    let warnings = &deployment.list_former_keys();
-    let advice = [deployment.list_weak_settings(), deployment.list_differences()].concat();
+    let advice = deployment.list_weak_settings();
     if output.json {
         let settings = deployment.describe_settings();
         let answer = json!({ "ok": true, "problems": [], "settings": settings });
-        let answer = add_advice(answer, warnings, &advice);
+        let answer = add_advice(answer, &[], &advice);
         return Ok(output.print_json_line(&answer)?);
     }
     let summary = format!("{}: usable; {content}", deployment.process().file.display());
     output.print_styled(TextStyle::Good, summary)?;
-    print_advice(warnings, &advice, output)
-}
-
-fn upgrade_file(file: &Path, dry_run: bool, output: Output) -> Result<()> {
-    let plan =
-        upgrade::plan(KINDS, &configuration::read_text(file, Requirement::SourceAndSinks)?, file)?;
-    let shown = file.display();
-    let is_written = !dry_run && !plan.changes.is_empty();
-    if is_written {
-        upgrade::replace_file(file, &plan.text).with_context(|| format!("rewrite {shown}"))?;
-    }
-    if output.json {
-        let answer = json!({ "written": is_written, "changes": plan.changes, "notes": plan.notes });
-        return Ok(output.print_json_line(&answer)?);
-    }
-    for change in &plan.changes {
-        output.print_line(change)?;
-    }
-    for note in &plan.notes {
-        output.print_styled(TextStyle::Warn, format!("note: {note}"))?;
-    }
-    let outcome = match plan.changes.len() {
-        0 => "no setting needs to be renamed",
-        _ if dry_run => "not written, because of --dry-run",
-        _ => "rewritten; now run postrider config check",
-    };
-    Ok(output.print_styled(TextStyle::Good, format!("{shown}: {outcome}"))?)
+    print_advice(&[], &advice, output)
 }
 
 fn as_json(problems: &Problems) -> serde_json::Value {
@@ -116,8 +86,8 @@ fn as_json(problems: &Problems) -> serde_json::Value {
             "column": location.map(|location| location.column),
             "key": key,
             "variable": variable,
-            "problem": text,
-            "code": problems.find_code(one).id,
+            "problem": **text,
+            "code": one.code().id,
         })
     });
     json!({ "ok": false, "problems": list.collect::<Vec<_>>() })

@@ -309,7 +309,9 @@ fn dead_letter_to_json(letter: &DeadLetter, payload: bool) -> Json {
             document["type"] = Json::from(event.event_type().as_str());
             document["contentType"] = Json::from(event.content_type().as_str());
         }
-        Entry::Malformed(malformed) => document["malformed"] = malformed.to_notice().text.into(),
+        Entry::Malformed(malformed) => {
+            document["malformed"] = malformed.to_notice().to_string().into()
+        }
     }
     document["payloadBytes"] = Json::from(letter.entry.payload().len());
     document["appendedAt"] = Json::from(format_time(letter.entry.appended_at()));

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use postrider_adapter::text::escape;
-use postrider_core::{Notice, pluralise};
+use postrider_core::pluralise;
 use postrider_host::config::{Config, Deployment, Requirement};
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::partitions::list_open;
@@ -40,7 +40,6 @@ pub(super) fn run(global: &GlobalArgs, args: &InitArgs, output: Output) -> Resul
         several => return fleet::init::run(&several, args, output),
     };
     let section = &config.source.section;
-    let refused = list_refused_sinks(global, &config);
     block_on(async {
         let mut opened = migrate(&config, args, args.writer.as_deref()).await?;
         if args.create_destinations {
@@ -49,9 +48,7 @@ pub(super) fn run(global: &GlobalArgs, args: &InitArgs, output: Output) -> Resul
         let partitions = list_open(&opened).await;
         let partitions = partitions.source_context("list partitions")?.len();
         let mut advice = opened.collect_advice().await;
-        advice.attention.extend(config.former_keys.iter().cloned().chain(refused));
         advice.weaker.extend(config.list_weak_settings());
-        advice.weaker.extend(config.list_differences());
         if output.json {
             let answer = json!({
                 "source": opened.shown,
@@ -92,13 +89,4 @@ async fn create_destinations(config: &Config, args: &InitArgs) -> Result<Vec<Str
         all.extend(lines.context(name.clone())?.iter().map(|line| format!("{name}: {line}")));
     }
     Ok(all)
-}
-
-/// Returns a notice for each sink whose settings the first release accepted but `run` refuses, such
-/// as plain text to another host. To check that, it loads the sinks' secrets too, if they are
-/// available.
-fn list_refused_sinks(global: &GlobalArgs, config: &Config) -> Vec<Notice> {
-    // Only a regular file is loaded again, because a pipe can't be read twice.
-    let full = config.file.is_file().then(|| load_full_config(global).ok()).flatten();
-    full.as_ref().unwrap_or(config).list_refused_sinks()
 }

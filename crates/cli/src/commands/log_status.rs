@@ -26,9 +26,6 @@ pub(super) fn to_json(log: &LogStatus, mirrors: &[LogMirror]) -> Json {
         "lostInSeconds": log.lost_in.map(|left| left.as_secs()),
         "consumers": consumers.collect::<Vec<_>>(),
         "mirrors": mirrors.iter().map(mirror_to_json).collect::<Vec<_>>(),
-        // Users' scripts for an earlier release may read this field, which holds only the first
-        // mirror.
-        "mirror": mirrors.first().map(mirror_to_json),
     })
 }
 

@@ -179,9 +179,7 @@ pub(super) async fn run_within<T>(
 ) -> Result<T, Notice> {
     match tokio::time::timeout(timeout, work).await {
         Ok(result) => result.map_err(|error| to_notice(&error)),
-        Err(_) => Err(Notice::from(format!(
-            "not finished within {}; check its server and its locks, or raise --timeout",
-            format_duration(timeout)
-        ))),
+        Err(_) => Err(Notice::from(format!("not finished within {}", format_duration(timeout)))
+            .with_remedy("check its server and its locks, or raise --timeout")),
     }
 }

@@ -114,7 +114,8 @@ impl Side {
         let refuse = |text: String| Usage(format!("{argument}: {text}"));
         let mut resolved = None;
         if address::is_reference(given) {
-            resolved = resolve_reference("url", given, folder, Lookup::Resolve).map_err(refuse)?;
+            resolved = resolve_reference("url", given, folder, Lookup::Resolve)
+                .map_err(|why| refuse(why.into()))?;
         }
         let spelt = resolved.as_ref().map_or(given, |secret| secret.expose());
         let named = settings.remove("kind").and_then(|kind| kind.as_str().map(str::to_lowercase));

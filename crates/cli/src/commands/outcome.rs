@@ -87,7 +87,7 @@ impl Results {
                 "result": outcome.map(|one| &one.document),
                 "warnings": outcome.map(|one| one.warnings.clone()).unwrap_or_default(),
                 "code": error.and_then(Notice::code_id),
-                "error": error.map(|why| &why.text),
+                "error": error.map(ToString::to_string),
             })
         });
         let count: u64 = self.0.values().map(find_count).sum();

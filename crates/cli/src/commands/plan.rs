@@ -57,7 +57,7 @@ impl CommandResult for Plan {
         Outcome {
             count: self.sinks.len() as u64,
             rows: format_rows(&self),
-            warnings: self.warnings.iter().map(|notice| notice.text.clone()).collect(),
+            warnings: self.warnings.iter().map(ToString::to_string).collect(),
             document: to_json(&self),
             ..Outcome::default()
         }

@@ -16,7 +16,7 @@ use postrider_host::config::Config;
 use postrider_host::control::Operator;
 use postrider_host::error::SourceContext;
 use postrider_host::{open, owner};
-use serde_json::json;
+use serde_json::{Value as Json, json};
 
 use super::confirm::confirm;
 use super::prepare::{block_on, load_source_config};
@@ -99,7 +99,7 @@ async fn run_stopped<T>(config: &Config, work: impl Future<Output = Result<T>>) 
     let drain = Control::Drain { group: config.group.clone(), relay: relay.clone() };
     let [actor, reason] = [&operator.actor, &operator.reason].map(String::clone);
     let action = Action { actor, verb: "drain".to_owned(), detail: drain.to_string(), reason };
-    if opened.store.history.record(action, &|_| false, &[drain]).await.is_ok() {
+    if opened.store.history.record(action, Json::Null, &|_| false, &[drain]).await.is_ok() {
         let _ = tokio::time::timeout(STOP_WITHIN, wait_for_stop(&opened, config)).await;
     }
     let result = work.await;

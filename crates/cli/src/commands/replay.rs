@@ -17,7 +17,7 @@ use postrider_host::control::Operator;
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::open;
 use postrider_host::replay::{Range, find_end, warn_of_dropping};
-use postrider_relay::ReplayDetails;
+use postrider_relay::{ReplayFailure, ReplayReport};
 use serde_json::{Value as Json, json};
 
 use super::action::{Action, Effect, FEED_TIMEOUT, Mode, Turn};
@@ -97,7 +97,7 @@ impl<'a> Ranges<'a> {
 
 /// A replay that has ended.
 struct Replayed {
-    details: ReplayDetails,
+    report: ReplayReport,
     sink: ConsumerName,
     /// Whether the broker confirms a duplicate like a new event.
     is_dropping_silent: bool,
@@ -126,18 +126,17 @@ async fn replay(
     let remedy = "to deliver them all the same, use --new-ids";
     let warning = if args.new_ids { None } else { warn_of_dropping(chosen, remedy) };
     let consumer = ConsumerName::new("postrider-replay")?;
-    let running = replay.run_with_details(&consumer, |progress| {
+    let running = replay.run(&consumer, |progress| {
         bar.set_position(if is_real { progress.published } else { progress.matched });
     });
-    let details = running.await.source_context("replay")?;
+    let report = running.await.source_context("replay")?;
     if is_real {
-        let detail =
-            format!("sink {name}, {}", pluralise(details.report.progress.published, "event"));
+        let detail = format!("sink {name}, {}", pluralise(report.progress.published, "event"));
         Operator::from_local_user(&opened, config, None).record_done("replay", detail).await;
     }
     sink.close().await.context("close the sink")?;
     let is_dropping_silent = chosen.chosen.adapter.is_dropping_silent();
-    Ok(Replayed { details, sink: name.clone(), is_dropping_silent, warning, mode })
+    Ok(Replayed { report, sink: name.clone(), is_dropping_silent, warning, mode })
 }
 
 fn choose_sink<'a>(config: &'a Config, asked: Option<&ConsumerName>) -> Result<&'a SinkConfig> {
@@ -162,20 +161,20 @@ impl CommandResult for Replayed {
                 output.print_styled(TextStyle::Bad, escape(&text))?;
             }
             output.print_line(escape(&self.summarize()))?;
-            print_left_out(&self.details, output)?;
+            print_left_out(&self.report, output)?;
         }
-        Ok(if self.details.report.failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        Ok(if self.report.failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
     fn into_outcome(self) -> Outcome {
-        let report = &self.details.report;
+        let report = &self.report;
         let progress = &report.progress;
         let failures = self.list_failures().into_iter().take(SHOWN_FAILURES);
         Outcome {
             count: if self.mode == Mode::Apply { progress.published } else { progress.matched },
             has_failed: report.failures > 0,
             summary: self.summarize(),
-            warnings: failures.chain(describe_blocked(&self.details)).collect(),
+            warnings: failures.chain(describe_blocked(&self.report)).collect(),
             rows: Vec::new(),
             document: self.to_json(),
         }
@@ -184,14 +183,13 @@ impl CommandResult for Replayed {
 
 impl Replayed {
     fn to_json(&self) -> Json {
-        let details = &self.details;
-        let report = &details.report;
+        let report = &self.report;
         let progress = &report.progress;
-        let failed = report.failed.iter().zip(&details.failed_keys);
-        let failed = failed.map(|((position, reason), key)| {
+        let failed = report.failed.iter();
+        let failed = failed.map(|ReplayFailure { position, key, reason }| {
             json!({ "position": position.to_string(), "key": key, "reason": reason })
         });
-        let blocked = details.blocked.iter().map(|(key, n)| json!({ "key": key, "events": n }));
+        let blocked = report.blocked.iter().map(|(key, n)| json!({ "key": key, "events": n }));
         json!({
             "sink": self.sink.as_str(),
             "read": progress.read,
@@ -200,9 +198,9 @@ impl Replayed {
             "duplicates": progress.duplicates,
             "failures": report.failures,
             "failed": failed.collect::<Vec<_>>(),
-            "filtered": details.filtered,
-            "blockedEvents": details.blocked_events,
-            "blockedKeys": details.blocked_keys,
+            "filtered": report.filtered,
+            "blockedEvents": report.blocked_events,
+            "blockedKeys": report.blocked_keys,
             "blocked": blocked.collect::<Vec<_>>(),
             "dryRun": self.mode == Mode::DryRun,
             "warning": self.warning,
@@ -210,15 +208,15 @@ impl Replayed {
     }
 
     fn list_failures(&self) -> Vec<String> {
-        let failed = self.details.report.failed.iter().zip(&self.details.failed_keys);
-        let texts = failed.map(|((position, reason), key)| {
+        let failed = self.report.failed.iter();
+        let texts = failed.map(|ReplayFailure { position, key, reason }| {
             format!("not published: {position}: key {key}: {reason}")
         });
         texts.collect()
     }
 
     fn summarize(&self) -> String {
-        let progress = &self.details.report.progress;
+        let progress = &self.report.progress;
         if self.mode == Mode::DryRun {
             return format!(
                 "{} of {} {}; nothing was published",
@@ -245,7 +243,7 @@ impl Replayed {
     }
 }
 
-fn describe_blocked(ReplayDetails { blocked_events, .. }: &ReplayDetails) -> Option<String> {
+fn describe_blocked(ReplayReport { blocked_events, .. }: &ReplayReport) -> Option<String> {
     (*blocked_events > 0).then(|| {
         format!(
             "a replay leaves out {blocked_events} of the matching events, because their keys have \
@@ -254,12 +252,12 @@ fn describe_blocked(ReplayDetails { blocked_events, .. }: &ReplayDetails) -> Opt
     })
 }
 
-fn print_left_out(details: &ReplayDetails, output: Output) -> Result<()> {
-    let ReplayDetails { filtered, blocked, blocked_keys, .. } = details;
+fn print_left_out(report: &ReplayReport, output: Output) -> Result<()> {
+    let ReplayReport { filtered, blocked, blocked_keys, .. } = report;
     if *filtered > 0 {
         output.print_line(format!("events that the sink's filter leaves out: {filtered}"))?;
     }
-    let Some(text) = describe_blocked(details) else { return Ok(()) };
+    let Some(text) = describe_blocked(report) else { return Ok(()) };
     output.print_styled(TextStyle::Warn, text)?;
     let rows = blocked.iter().map(|(key, events)| vec![Cell::number(*events), Cell::plain(key)]);
     let rows: Vec<_> = rows.take(SHOWN_KEYS).collect();

@@ -47,7 +47,6 @@ async fn serve_feed(config: &Arc<Config>, tracing: &Tracing) -> Result<()> {
         );
     })?;
     let stop = signals::stop_token(&mut tasks)?;
-    config.log_former_keys();
     config
         .list_weak_settings()
         .iter()

@@ -122,9 +122,9 @@ fn print(overview: &Json, output: Output) -> Result<()> {
     let rows = list("sinks").map(fleet::status::format_row);
     let heading = ["SINK", "STATE", "PUBLISHED", "DEAD LETTERS", "PENDING", "LAG"];
     output.print_table(&heading, &rows.collect::<Vec<_>>())?;
-    let findings = list("findings").map(|one| Notice {
-        code: one["id"].as_str().and_then(|id| KINDS.find_code(id)),
-        text: format!("{}; {}", text(&one["found"]), text(&one["remedy"])),
+    let findings = list("findings").map(|one| {
+        let code = one["id"].as_str().and_then(|id| KINDS.find_code(id));
+        Notice::new(code, text(&one["found"])).with_remedy(text(&one["remedy"]))
     });
     let pauses = list("pauses")
         .map(|one| format!("{} was paused {}", text(&one["scope"]), text(&one["origin"])))

@@ -180,7 +180,7 @@ fn print(
     let record = match entry {
         Entry::Record(record) => record,
         Entry::Malformed(malformed) => {
-            let reason = malformed.to_notice().text;
+            let reason = malformed.to_notice().to_string();
             let document = json!({
                 "partition": partition.as_str(),
                 "position": malformed.position.to_string(),

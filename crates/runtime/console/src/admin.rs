@@ -263,7 +263,7 @@ fn format_readiness(is_ready: bool, reasons: &[Reason], problems: &[Notice]) -> 
     let reasons = Vec::from_iter(reasons.iter().map(|Reason { code, effect, sink, text, .. }| {
         json!({ "code": code.id, "effect": effect.id, "sink": sink, "text": text })
     }));
-    let problems = problems.iter().map(|one| json!({ "code": one.code_id(), "text": one.text }));
+    let problems = problems.iter().map(|one| json!({ "code": one.code_id(), "text": **one }));
     let problems = Vec::from_iter(problems);
     json!({ "ready": is_ready, "reasons": reasons, "problems": problems }).to_string()
 }

@@ -66,7 +66,7 @@ impl EventHead {
             appended_at: format_time(entry.appended_at()),
             payload_bytes: entry.payload().len() as u64,
             malformed: match entry {
-                Entry::Malformed(malformed) => Some(malformed.to_notice().text),
+                Entry::Malformed(malformed) => Some(malformed.to_notice().into()),
                 _ => None,
             },
         }
@@ -90,7 +90,7 @@ impl Match {
             head: EventHead::new(partition, &entry),
             partition: partition.clone(),
             position: entry.position().clone(),
-            is_wanted: sinks.iter().map(|one| one.rules.filter.is_entry_match(&entry)).collect(),
+            is_wanted: sinks.iter().map(|one| one.options.filter.is_entry_match(&entry)).collect(),
             entry: Some(entry),
         }
     }

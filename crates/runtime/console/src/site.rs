@@ -63,7 +63,8 @@ impl Site {
             return refuse(StatusCode::SERVICE_UNAVAILABLE, text);
         };
         let visit = fleet.visit(name).await;
-        let visit = visit.or_else(|why| refuse(StatusCode::SERVICE_UNAVAILABLE, why.text))?;
+        let visit =
+            visit.or_else(|why| refuse(StatusCode::SERVICE_UNAVAILABLE, why.to_string()))?;
         call.console = console;
         call.config = visit.route.config.borrow().clone();
         call.started = visit.route.started.borrow().clone();

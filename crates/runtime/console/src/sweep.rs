@@ -107,7 +107,7 @@ async fn visit_member<T, F: Future<Output = Result<T>>>(
 ) -> Result<T> {
     let fleet = call.handle.fleet().context("visit a member")?;
     // The member's connections stay reserved until this is dropped.
-    let visit = Box::pin(fleet.visit(&name)).await.map_err(|why| anyhow!(why.text))?;
+    let visit = Box::pin(fleet.visit(&name)).await.map_err(|why| anyhow!(why))?;
     let config = visit.route.config.borrow().clone();
     let started = visit.route.started.borrow().clone();
     if let Err(why) = &started {

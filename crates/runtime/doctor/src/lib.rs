@@ -54,8 +54,7 @@ pub async fn examine_shared(
     // The advice about a fleet's template is reported here once, and not for each member.
     if fleet.is_some() {
         let mut of_template = Checklist::new("configuration", &[]);
-        let advice = [deployment.list_weak_settings(), deployment.list_former_keys()].concat();
-        of_template.record_notices(codes::CONFIG_WEAK, &advice);
+        of_template.record_notices(codes::CONFIG_WEAK, &deployment.list_weak_settings());
         checklists.push(of_template);
     }
     checklists.push(process::examine_process(deployment.configs(), fleet.map(|it| &it.settings)));
@@ -82,7 +81,7 @@ pub async fn examine_shared(
 fn examine_problems(problems: Option<&Problems>) -> Checklist {
     let mut of_config = Checklist::new("configuration", &[codes::CONFIG]);
     let listed = problems.into_iter().flat_map(|all| all.list().iter().map(move |one| (all, one)));
-    let notices = listed.map(|(all, one)| all.find_code(one).notice(describe(all.file(), one)));
+    let notices = listed.map(|(all, one)| describe(all.file(), one));
     of_config.record_notices(codes::CONFIG_VALID, &notices.collect::<Vec<_>>());
     of_config
 }
@@ -106,8 +105,9 @@ pub async fn examine_member(
             continue;
         }
         let built = one.build_passive().map_err(|error| {
-            let code = error.code().filter(|code| code.step == Step::Read);
-            notices.push(Notice { code, text: describe(&config.file, &one.locate(&error)) });
+            let mut notice = describe(&config.file, &one.locate(&error));
+            notice.code = notice.code.filter(|code| code.step == Step::Read);
+            notices.push(notice);
         });
         sinks.push(sink::examine_sink(one, built.ok()));
     }
@@ -115,9 +115,7 @@ pub async fn examine_member(
     if problems.is_none() {
         of_config.finish(Step::Read, &Outcome::Passed);
     }
-    let advice =
-        [config.list_weak_settings(), config.former_keys.clone(), config.list_differences()];
-    of_config.record_notices(codes::CONFIG_WEAK, &advice.concat());
+    of_config.record_notices(codes::CONFIG_WEAK, &config.list_weak_settings());
     of_config.finish(Step::Advice, &Outcome::Passed);
 
     let mut refusals = Vec::new();
@@ -132,11 +130,11 @@ pub async fn examine_member(
     checklists
 }
 
-fn describe(file: &Path, problem @ Problem { place, key, text }: &Problem) -> String {
+fn describe(file: &Path, problem @ Problem { place, key, text }: &Problem) -> Notice {
     if let Some(variable) = problem.find_variable(file) {
-        return format!("{variable}: {text}");
+        return text.clone().prefixed(&format!("{variable}: "));
     }
     let line = place.map_or(String::new(), |place| format!(":{}", place.line));
     let key = if key.is_empty() { String::new() } else { format!("{key}: ") };
-    format!("{}{line}: {key}{text}", file.display())
+    text.clone().prefixed(&format!("{}{line}: {key}", file.display()))
 }

@@ -154,19 +154,12 @@ async fn examine_readiness(
     READINESS.into_iter().for_each(|code| checklist.record(code, None));
 }
 
-/// Parses the body of `/readyz`: JSON, or plain text from an older release. The list is empty if
-/// the relay is ready. Returns `None` if the body is not a relay's answer.
+/// Parses the JSON of `/readyz`. The list is empty if the relay is ready. Returns `None` if the
+/// body is not a relay's answer.
 fn parse_reasons(body: &str) -> Option<Vec<Json>> {
-    let mut lines = body.lines();
-    let (is_ready, mut reasons) = match lines.next()? {
-        first @ ("ready" | "not ready") => {
-            (first == "ready", Vec::from_iter(lines.take(1).map(|text| json!({ "text": text }))))
-        }
-        first => {
-            let answer: Json = serde_json::from_str(first).ok()?;
-            (answer["ready"].as_bool()?, answer["reasons"].as_array()?.clone())
-        }
-    };
+    let answer: Json = serde_json::from_str(body.lines().next()?).ok()?;
+    let (is_ready, mut reasons) =
+        (answer["ready"].as_bool()?, answer["reasons"].as_array()?.clone());
     if !is_ready && reasons.is_empty() {
         reasons.push(json!({ "text": "the relay shows the reasons only to clients with a token" }));
     }

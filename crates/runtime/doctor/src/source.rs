@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use postrider_adapter::{Checklist, Examination, OpenSource, run_bounded};
 use postrider_core::{
-    DeadLetterFilter, DeadLetterState, Error, Notice, Result, SchemaOnOpen, Step, codes,
+    DeadLetterFilter, DeadLetterState, ErrorKind, Notice, Result, SchemaOnOpen, Step, codes,
 };
 use postrider_host::config::Config;
-use postrider_host::error::find_code;
+use postrider_host::error::to_notice;
 use postrider_host::owner;
 use postrider_host::progress::{Progress, describe_idle_filters};
 use postrider_relay::SystemClock;
@@ -84,7 +84,7 @@ async fn examine_progress(
     opened: &OpenSource,
     config: &Config,
 ) -> Result<Progress> {
-    let flatten = |error| Error::transient(format!("{error:#}")).with_code(find_code(&error));
+    let flatten = |error| to_notice(&error).to_error(ErrorKind::Transient);
     let progress = Progress::read(opened, config.group.clone()).await.map_err(flatten)?;
     let idle_filters = describe_idle_filters(&progress.consumers, &progress.filtered);
     checklist.record_notices(codes::SOURCE_ADVICE, &idle_filters);
@@ -107,6 +107,6 @@ async fn describe_skipped(
     let filter = DeadLetterFilter { state, ..DeadLetterFilter::default() };
     let count = opened.store.dead_letters.count(&filter).await?;
     let (code, selection) = (codes::LETTERS_SKIPPED, config.format_selection());
-    let text = format!("{count} skipped dead letters are kept; {}{selection}", code.remedy);
-    Ok((count >= MANY_SKIPPED).then(|| code.notice(text)))
+    let notice = code.notice(format!("{count} skipped dead letters are kept"));
+    Ok((count >= MANY_SKIPPED).then(|| notice.with_remedy(format!("{}{selection}", code.remedy))))
 }

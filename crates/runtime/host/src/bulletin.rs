@@ -1,9 +1,8 @@
 //! Lets the relays of a group post short texts for each other in the database that they share.
 //!
 //! Every store keeps lists of live relays: names of up to 255 bytes that expire. A text is such a
-//! name, in a group of its own that relays of older releases never read. So this needs no table
-//! and no right of its own. Only a store's removal reads the lists of all groups. It skips those
-//! that begin with [`GROUP_PREFIX`], and older releases refuse to remove this version's tables.
+//! name, in a group of its own. So this needs no table and no right of its own. Only a store's
+//! removal reads the lists of all groups. It skips those that begin with [`GROUP_PREFIX`].
 //!
 //! Invariant: a relay's details count only while its head exists. The head is written after the
 //! details, and expires soon after its last renewal.
@@ -33,7 +32,7 @@ const GROUP_PREFIX: &str = "postrider/postings/";
 /// The marks of a head and of a detail. They are a stored format.
 const HEAD: &str = "head";
 const DETAIL: &str = "detail";
-/// The mark of a piece of a detail that is too long for one name. Releases up to 0.1.2 ignore it.
+/// The mark of a piece of a detail that is too long for one name.
 const PIECE: &str = "piece";
 /// The bytes of text in one piece. They leave room for the author, the mark and the piece's place.
 const PIECE_BYTES: usize = 200;
@@ -194,8 +193,8 @@ pub(crate) fn hash_text(text: &str) -> u32 {
 pub(crate) fn describe_failure(relay: &str, code: Option<&'static Code>) -> Notice {
     let cause = code.filter(|code| *code != codes::RELAY_READY);
     let cause = cause.map(|code| format!(" ({}: {})", code.id, code.why)).unwrap_or_default();
-    let text = format!("relay {relay} reports a failure{cause}; see that relay's console or log");
-    Notice { code, text }
+    let problem = format!("relay {relay} reports a failure{cause}");
+    Notice::new(code, problem).with_remedy("see that relay's console or log")
 }
 
 #[cfg(test)]

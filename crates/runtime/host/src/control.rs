@@ -296,12 +296,13 @@ impl<'a> Operator<'a> {
     /// Records an action that is done already. A failure to record cannot undo the action, so the
     /// failure is only logged.
     pub async fn record_done(&self, verb: &str, detail: String) {
-        self.record_with_facts(verb, detail, Json::Null).await;
+        self.record_or_log(verb, detail, Json::Null).await;
     }
 
-    pub(crate) async fn record_with_facts(&self, verb: &str, detail: String, facts: Json) {
+    /// Writes an entry with facts that other relays read. A failure is only logged.
+    pub(crate) async fn record_or_log(&self, verb: &str, detail: String, facts: Json) {
         let (history, action) = (&self.opened.store.history, self.describe_action(verb, detail));
-        if let Err(error) = history.record_with_facts(action, facts, &|_| false, &[]).await {
+        if let Err(error) = history.record(action, facts, &|_| false, &[]).await {
             tracing::warn!(
                 event = "history_write_failed",
                 verb,
@@ -354,7 +355,7 @@ impl<'a> Operator<'a> {
         add: &[Control],
     ) -> Result<u64> {
         let action = self.describe_action(verb, detail);
-        let recorded = self.opened.store.history.record(action, remove, add).await;
+        let recorded = self.opened.store.history.record(action, Json::Null, remove, add).await;
         recorded.source_context("write the history")
     }
 
@@ -409,24 +410,20 @@ pub fn read_host_name() -> String {
     crate::platform::read_host_name().chars().filter(|c| !c.is_control()).take(64).collect()
 }
 
-/// Describes an active pause, and how to end it.
-pub fn describe_control(active: &ActiveControl) -> Option<Notice> {
-    describe_pause(active, "")
-}
-
-/// As [`describe_control`], for the route or member that [`Config::format_selection`] names.
+/// Describes an active pause, and how to end it. `selection` is [`Config::format_selection`].
 pub fn describe_pause(active: &ActiveControl, selection: &str) -> Option<Notice> {
     let control = &active.control;
     let origin = active.describe_origin();
-    let text = if is_rename_guard(active) {
+    let remedy = if is_rename_guard(active) {
         format!(
-            "{control} was paused {origin}; give it its new name in the file; for a new sink of \
-             this name, postrider resume --sink NAME{selection} ends the pause"
+            "give it its new name in the file; for a new sink of this name, postrider resume \
+             --sink NAME{selection} ends the pause"
         )
     } else {
-        format!("{control} was paused {origin}; postrider resume{selection} ends the pause")
+        format!("postrider resume{selection} ends the pause")
     };
-    split_pause(control).map(|_| codes::CONTROLS_PAUSED.notice(text))
+    let notice = codes::CONTROLS_PAUSED.notice(format!("{control} was paused {origin}"));
+    split_pause(control).map(|_| notice.with_remedy(remedy))
 }
 
 /// The sink, the partition and the key that a pause names.

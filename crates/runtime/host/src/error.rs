@@ -44,9 +44,18 @@ fn is_not_ready(error: &Error) -> bool {
     }
 }
 
-/// Returns the error and its causes as one line, with its code.
+/// Returns the error and its causes as one line, with its code and the first remedy among them.
 pub fn to_notice(error: &anyhow::Error) -> Notice {
-    Notice { code: find_code(error), text: format!("{error:#}") }
+    let mut remedy = None;
+    let texts = error.chain().map(|layer| match layer.downcast_ref::<Error>() {
+        Some(own) if remedy.is_none() => {
+            remedy = own.remedy();
+            own.problem().to_owned()
+        }
+        _ => layer.to_string(),
+    });
+    let problem = Vec::from_iter(texts).join(": ");
+    Notice::new(find_code(error), problem).with_remedy(remedy.unwrap_or_default())
 }
 
 /// Returns the code of the error's cause, if it has one.

@@ -1,7 +1,6 @@
 //! Runs routes. A route is one source with its sinks, as a configuration file describes it.
 //!
-//! **This crate is internal.** Depend on `postrider` or `postrider-app` instead. What earlier
-//! releases offered here keeps working, but new hidden items may change in any release.
+//! **This crate is internal.** Depend on `postrider` or `postrider-app` instead.
 //!
 //! This crate loads the file, delivers, obeys controls, reloads and reports readiness. It knows no
 //! adapter by name, prints nothing and handles no signal.

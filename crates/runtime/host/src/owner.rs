@@ -25,7 +25,7 @@ const GROUP: &str = "postrider/owners";
 /// whose single route has no name. No route can have this name.
 pub const NOBODY: &str = "(nobody)";
 /// A drain of the relay with this name stops a fleet's member, so that its outbox can be removed.
-/// A new kind of control would make the history unreadable for older relays.
+/// The name is a stored format.
 pub const REMOVAL: &str = "removal";
 /// How long one route's claim to own an outbox blocks other routes' claims. It must outlast the
 /// time between another process's read of the owner and that process's own claim.

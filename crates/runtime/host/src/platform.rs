@@ -1,4 +1,4 @@
-//! What differs between operating systems: names of user and host, limits, and owners of files.
+//! What differs between operating systems: names of user and host, and limits.
 
 #[cfg(unix)]
 pub(crate) use unix::*;
@@ -7,9 +7,6 @@ pub(crate) use windows::*;
 
 #[cfg(unix)]
 mod unix {
-    use std::fs::{File, Metadata};
-    use std::io;
-    use std::os::unix::fs::{MetadataExt, fchown};
 
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -32,16 +29,10 @@ mod unix {
         }
         getrlimit(Resource::Nofile).current
     }
-
-    pub(crate) fn copy_owner(old: &Metadata, new: &File) -> io::Result<()> {
-        fchown(new, Some(old.uid()), Some(old.gid()))
-    }
 }
 
 #[cfg(windows)]
 mod windows {
-    use std::fs::{File, Metadata};
-    use std::io;
 
     pub(crate) fn read_user_name() -> String {
         std::env::var("USERNAME").unwrap_or_else(|_| "unknown".to_owned())
@@ -53,10 +44,5 @@ mod windows {
 
     pub(crate) fn raise_open_files(_: u64) -> Option<u64> {
         None
-    }
-
-    /// The new file has the permissions that it inherits from its folder.
-    pub(crate) fn copy_owner(_: &Metadata, _: &File) -> io::Result<()> {
-        Ok(())
     }
 }

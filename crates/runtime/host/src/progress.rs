@@ -94,9 +94,9 @@ pub(crate) fn describe_stray(
     } else {
         String::new()
     };
-    code.notice(format!(
-        "consumer {name:?} is not a sink in {file}: {harm}; {rename}if the consumer is no longer \
-         used, remove it: postrider consumers remove {name:?}{selection}"
+    code.notice(format!("consumer {name:?} is not a sink in {file}: {harm}")).with_remedy(format!(
+        "{rename}if the consumer is no longer used, remove it: postrider consumers remove \
+         {name:?}{selection}"
     ))
 }
 
@@ -111,19 +111,19 @@ pub fn describe_idle_filters(
         let count = *filtered.get(*name)?;
         let has_passed = total.published + total.parked + total.dropped > 0;
         (count >= MANY_FILTERED && !has_passed).then(|| {
-            codes::CONFIG_PATTERN.notice(format!(
-                "the filter of {:?} has left out all {count} events so far; if that is not \
-                 meant, {}",
-                name.as_str(),
-                codes::CONFIG_PATTERN.remedy
-            ))
+            codes::CONFIG_PATTERN
+                .notice(format!(
+                    "the filter of {:?} has left out all {count} events so far",
+                    name.as_str()
+                ))
+                .with_remedy(format!("if that is not meant, {}", codes::CONFIG_PATTERN.remedy))
         })
     });
     idle.collect()
 }
 
 /// Counts the delayed events, which wait for their `not_before` time. An error becomes `None`: a
-/// database role from an older release may lack the right, and must still get the other figures.
+/// database role may lack the right, and must still get the other figures.
 pub(crate) async fn count_later(opened: &OpenSource) -> Option<LaterCounts> {
     opened.source.later_events()?.count_later().await.ok()
 }
@@ -144,7 +144,7 @@ pub(crate) async fn is_any_parked(opened: &OpenSource) -> postrider_core::Result
 }
 
 fn describe_consumer(name: &ConsumerName, config: &Config) -> String {
-    let kind = if config.find_rules(name).is_some() { "sink" } else { "consumer" };
+    let kind = if config.find_options(name).is_some() { "sink" } else { "consumer" };
     format!("{kind} {:?}", name.as_str())
 }
 
@@ -224,12 +224,6 @@ impl Progress {
         totals
     }
 
-    /// Returns the warnings, one sentence each, with the remedy. The sinks in `failing` get no
-    /// warning about a stall, because the caller reports the cause.
-    pub fn list_warnings(&self, config: &Config, failing: &[ConsumerName]) -> Vec<Notice> {
-        self.find_warnings(config, failing, &Setups::default())
-    }
-
     /// Reads what the live relays run, if that can explain or cause a warning. An error gives no
     /// setups, because the caller's other reads report a failing database.
     pub async fn read_setups(&self, opened: &OpenSource, config: &Config) -> Setups {
@@ -240,7 +234,8 @@ impl Progress {
         Setups::read(opened, &self.group, has_strays).await.unwrap_or_default()
     }
 
-    /// Works like [`list_warnings`](Self::list_warnings), and knows what the live relays run.
+    /// Returns the warnings, one sentence each, with the remedy. The sinks in `failing` get no
+    /// warning about a stall, because the caller reports the cause.
     pub fn find_warnings(
         &self,
         config: &Config,
@@ -257,10 +252,11 @@ impl Progress {
         let is_only_served = config.sinks.is_empty() && config.serve.is_some();
         let may_wait = has_waiting || totals.is_empty() || !config.source.adapter.has_outbox();
         if !self.has_relay() && !is_only_served && may_wait {
-            warnings.push(codes::RELAYS_RUNNING.notice(format!(
-                "no relay of group {:?} is running; start postrider run",
-                self.group.as_str()
-            )));
+            warnings.push(
+                codes::RELAYS_RUNNING
+                    .notice(format!("no relay of group {:?} is running", self.group.as_str()))
+                    .with_remedy("start postrider run"),
+            );
         }
         warnings.extend(setups.find_lasting_conflict(self.now));
         let is_renamed = |name| is_half_renamed(name, &self.controls, config);
@@ -292,7 +288,7 @@ impl Progress {
         warnings
     }
 
-    /// Returns whether [`list_warnings`](Self::list_warnings) calls this consumer stalled, if no
+    /// Returns whether [`find_warnings`](Self::find_warnings) calls this consumer stalled, if no
     /// failure explains it.
     pub fn is_stalled(&self, name: &ConsumerName, total: &Total, config: &Config) -> bool {
         !self.is_paused_where_pending(name)
@@ -336,23 +332,27 @@ impl Progress {
         } else {
             String::new()
         };
-        Some(codes::CONSUMER_STALLED.notice(format!(
-            "the checkpoint of {who} has not advanced for {}, and {} {} pending; \
-             {STALL_REMEDY}{dead}",
-            format_duration(still),
-            pluralise(total.pending, "event"),
-            if total.pending == 1 { "is" } else { "are" }
-        )))
+        Some(
+            codes::CONSUMER_STALLED
+                .notice(format!(
+                    "the checkpoint of {who} has not advanced for {}, and {} {} pending",
+                    format_duration(still),
+                    pluralise(total.pending, "event"),
+                    if total.pending == 1 { "is" } else { "are" }
+                ))
+                .with_remedy(format!("{STALL_REMEDY}{dead}")),
+        )
     }
 
     fn describe_overdue(&self) -> Option<Notice> {
         let overdue = self.later?.overdue;
         (overdue > STALE_AFTER).then(|| {
-            codes::LATER_OVERDUE.notice(format!(
-                "an event for later was due {} ago, and is not in the outbox yet; {}",
-                format_duration(overdue),
-                codes::LATER_OVERDUE.remedy
-            ))
+            codes::LATER_OVERDUE
+                .notice(format!(
+                    "an event for later was due {} ago, and is not in the outbox yet",
+                    format_duration(overdue)
+                ))
+                .with_remedy(codes::LATER_OVERDUE.remedy)
         })
     }
 
@@ -360,10 +360,8 @@ impl Progress {
         let Control::Drain { relay, .. } = &active.control else { return None };
         let origin = active.describe_origin();
         self.relays.contains(relay).then(|| {
-            Notice::from(format!(
-                "relay {relay} was drained {origin}; stop it, or run postrider resume --relay \
-                 {relay}{selection}"
-            ))
+            Notice::from(format!("relay {relay} was drained {origin}"))
+                .with_remedy(format!("stop it, or run postrider resume --relay {relay}{selection}"))
         })
     }
 
@@ -383,7 +381,7 @@ impl Progress {
         // and for as many events of a replay.
         let busy = self.consumers.iter().filter(|one| one.consumer == *name && one.pending > 0);
         let turns = Duration::from_secs(2 * busy.count() as u64);
-        let rate = config.find_rules(name).and_then(|rules| rules.rate);
+        let rate = config.find_options(name).and_then(|options| options.rate);
         let wait = rate.map_or(Duration::ZERO, |rate| turns / rate.per_second);
         let limit = STALL_AFTER + config.relay.checkpoint_every + wait;
         let is_old = |time: Timestamp| self.now.since(time) > limit;
@@ -395,13 +393,15 @@ impl Progress {
             .map(|one| one.partition.as_str())
             .collect();
         (!stalled.is_empty()).then(|| {
-            codes::CONSUMER_STALLED.notice(format!(
-                "{} is stuck: its checkpoint has not advanced for over {}, and events \
-                 are pending in partition {}; {STALL_REMEDY}",
-                describe_consumer(name, config),
-                format_duration(limit),
-                stalled.join(", ")
-            ))
+            codes::CONSUMER_STALLED
+                .notice(format!(
+                    "{} is stuck: its checkpoint has not advanced for over {}, and events are \
+                     pending in partition {}",
+                    describe_consumer(name, config),
+                    format_duration(limit),
+                    stalled.join(", ")
+                ))
+                .with_remedy(STALL_REMEDY)
         })
     }
 }
@@ -411,8 +411,8 @@ fn describe_parked(letters: u64, selection: &str) -> Notice {
         1 => "there is 1 dead letter, and it needs an operator".to_owned(),
         _ => format!("there are {letters} dead letters, and the parked ones need an operator"),
     };
-    codes::LETTERS_PARKED.notice(format!(
-        "{text}; read the reasons with postrider dead-letters list --state parked{selection}, \
-         correct the cause, and run postrider dead-letters requeue --state parked{selection}"
+    codes::LETTERS_PARKED.notice(text).with_remedy(format!(
+        "read the reasons with postrider dead-letters list --state parked{selection}, correct the \
+         cause, and run postrider dead-letters requeue --state parked{selection}"
     ))
 }

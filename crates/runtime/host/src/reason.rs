@@ -30,8 +30,8 @@ pub struct Reason {
 }
 
 impl From<Notice> for Reason {
-    fn from(Notice { code, text }: Notice) -> Self {
-        Self::new(codes::RELAY_READY, code.unwrap_or(codes::SOURCE_OPEN), text)
+    fn from(notice: Notice) -> Self {
+        Self::new(codes::RELAY_READY, notice.code.unwrap_or(codes::SOURCE_OPEN), notice.into())
     }
 }
 
@@ -94,7 +94,7 @@ impl Reason {
     }
 
     pub(crate) fn to_notice(&self) -> Notice {
-        self.code.notice(format!("{}; {}", self.text, self.describe_remedy()))
+        self.code.notice(&self.text).with_remedy(self.describe_remedy())
     }
 
     fn is_of_same_sink(&self, other: &Self) -> bool {
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn a_stuck_event_comes_with_a_command_that_a_shell_can_run() {
-        let text = build("a", codes::EVENT_STUCK, true).to_notice().text;
+        let text = build("a", codes::EVENT_STUCK, true).to_notice();
         assert!(text.starts_with("an event of key \"order-7\" keeps failing"), "{text}");
         assert!(text.contains(r"skip --sink 'Bob'\''s hook' --partition 3/8"), "{text}");
         assert!(text.ends_with("--reason stuck --route eu"), "{text}");

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use postrider_adapter::{STORED_KEYS, Tables};
-use postrider_core::{ActiveControl, Control, GroupName, Notice};
+use postrider_core::{ActiveControl, Control, GroupName};
 use postrider_relay::RelaySinks;
 use postrider_settings::Problems;
 use tokio::sync::{Notify, watch};
@@ -109,8 +109,7 @@ impl Reloader {
                 left_out.push(error);
             }
         }
-        let with_rules = sinks.iter().map(|sink| merged.add_rules(sink)).collect();
-        if let Err(error) = self.handle.replace_with_rules(with_rules).await {
+        if let Err(error) = self.handle.replace(sinks.clone()).await {
             if is_changed && let Some(tables) = tables {
                 tables.replace(&old.source.section).await?;
             }
@@ -121,10 +120,8 @@ impl Reloader {
             self.observer.set_level(&merged.log.level);
             changes.push("log level changed".to_owned());
         }
-        merged.log_former_keys();
-        let mut warnings = Notice::into_texts(merged.former_keys.clone());
         plan.iter().for_each(Plan::log);
-        warnings.extend(plan.iter().flat_map(Plan::list_sentences));
+        let warnings = Vec::from_iter(plan.iter().flat_map(Plan::list_sentences));
         self.config.send_replace(Arc::new(merged));
         let changes =
             if changes.is_empty() { "no sink changed".into() } else { changes.join(", ") };
@@ -221,7 +218,7 @@ impl Reloader {
 
 async fn record(relay: &RunningRelay, config: &Config, verb: &str, detail: String, reason: String) {
     let operator = Operator { opened: &relay.opened, config, actor: relay.id.to_string(), reason };
-    let record = operator.record_with_facts(verb, detail, format_facts(config));
+    let record = operator.record_or_log(verb, detail, format_facts(config));
     // A timeout is ignored, because the relay itself reports a database that does not answer.
     let _ = tokio::time::timeout(RECORD_TIMEOUT, record).await;
 }

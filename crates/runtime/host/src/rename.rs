@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, bail};
 use postrider_core::{Action, ActiveControl, ConsumerName, Control};
+use serde_json::Value as Json;
 
 use crate::config::Config;
 use crate::control::Operator;
@@ -146,13 +147,17 @@ impl Rename<'_> {
         for ((actor, reason), controls) in copies {
             let action = Action { actor, reason, ..operator.describe_action(VERB, detail.clone()) };
             let is_replaced = |control: &Control| controls.contains(control);
-            let recorded = history.record(action, &is_replaced, &controls).await;
+            let recorded = history.record(action, Json::Null, &is_replaced, &controls).await;
             recorded.source_context("write the history")?;
         }
         let reason = format!("{GUARD_REASON}{new}");
         let action = Action { reason, ..operator.describe_action(VERB, detail) };
         let guard = [Control::Pause { sink: old.clone(), partition: None }];
         let is_old = |it: &Control| is_of(it, old) || (is_obsolete(it) && !copied.contains(it));
-        history.record(action, &is_old, &guard).await.map(drop).source_context("write the history")
+        history
+            .record(action, Json::Null, &is_old, &guard)
+            .await
+            .map(drop)
+            .source_context("write the history")
     }
 }

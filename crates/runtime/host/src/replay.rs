@@ -70,7 +70,7 @@ impl Range {
     pub async fn prepare(
         self,
         opened: &OpenSource,
-        SinkConfig { options: sink, rules, .. }: &SinkConfig,
+        SinkConfig { options: sink, .. }: &SinkConfig,
         has_new_ids: bool,
     ) -> Result<Replay> {
         let mut replay = Replay::new(Arc::clone(&opened.feed), self.from, Arc::new(SystemClock));
@@ -93,8 +93,8 @@ impl Range {
         }
         replay.retry = sink.retry.clone();
         replay.publish_timeout = sink.publish_timeout;
-        replay.filter = rules.filter.clone();
-        if let Some(rate) = rules.rate {
+        replay.filter = sink.filter.clone();
+        if let Some(rate) = sink.rate {
             replay.limit_rate(Arc::clone(&opened.store.leases), sink.name.clone(), rate)?;
         }
         let partitions = opened.source.partitions(&sink.name).await;

@@ -120,7 +120,6 @@ impl Route {
         if self.prepared.is_none() {
             let config = self.config.borrow().clone();
             if !self.options.is_member {
-                config.log_former_keys();
                 config.list_weak_settings().iter().for_each(log_notice);
             }
             let listener = OptionFuture::from(config.serve.as_ref().map(serve::bind)).await;
@@ -159,7 +158,6 @@ impl Route {
         let Self { options, config, started, sinks, prepared, .. } = self;
         let config = config.borrow().clone();
         if prepared.is_none() {
-            config.log_former_keys();
             config.list_weak_settings().iter().for_each(log_notice);
         }
         let report = |notice| started.send_modify(|started| *started = Err(notice));
@@ -171,7 +169,7 @@ impl Route {
             }
         };
         let Some(opened) = stop.run_until_cancelled(opening.boxed()).await else {
-            let cause = started.borrow().clone().err().map(|notice| notice.text);
+            let cause = started.borrow().clone().err().map(String::from);
             let text = "the run had to end before the source was ready".to_owned();
             return Err(anyhow::Error::msg(cause.unwrap_or_default()).context(NotReady(text)));
         };
@@ -183,7 +181,7 @@ impl Route {
         record_single_run(&running, &config).await;
         started.send_modify(|started| *started = Ok(running));
         check_sinks(&sinks, &mut tasks);
-        let run = relay.run_once_with(stop, options.has_deadline);
+        let run = relay.run_once(stop);
         let result = run.boxed().await.context("deliver events");
         report("the route has stopped".to_owned().into());
         result.inspect(log_report)

@@ -1,7 +1,7 @@
 //! What relays have recorded in the history about their sinks, and where live relays conflict.
 //!
-//! Invariant: nothing here writes. A relay that has recorded no sinks, such as one of 0.1.2,
-//! conflicts with none.
+//! Invariant: nothing here writes. A relay whose entry in the history has no sinks conflicts with
+//! none.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -157,7 +157,7 @@ impl Setups {
 
     pub(crate) fn find_conflict(&self) -> Option<Notice> {
         let code = codes::RELAYS_DISAGREE;
-        Some(code.notice(format!("{}; {}", self.describe_conflict()?, code.remedy)))
+        Some(code.notice(self.describe_conflict()?).with_remedy(code.remedy))
     }
 
     /// Returns a conflict that a roll-out no longer explains.

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use futures_util::FutureExt;
 use postrider_adapter::OpenSource;
 use postrider_core::{
-    Backoff, Clock, Error, Notice, RelayId, RetentionPolicy, Retry, SchemaOnOpen, Sink,
+    Backoff, Clock, ErrorKind, Notice, RelayId, RetentionPolicy, Retry, SchemaOnOpen, Sink,
 };
 use postrider_relay::{DeliveryLog, Relay, RelayOptions, Retain, Shared, SystemClock};
 use tokio::task::JoinSet;
@@ -16,7 +16,7 @@ use tracing::Instrument;
 
 use crate::config::{Config, OpenSink};
 use crate::control::read_host_name;
-use crate::error::{NotReady, Usage, find_code};
+use crate::error::{NotReady, Usage, to_notice};
 use crate::health::{reach, shorten_advice};
 use crate::local_metrics::LocalMetrics;
 use crate::owner;
@@ -113,10 +113,9 @@ pub async fn open_unchecked(config: &Config, schema: SchemaOnOpen) -> Result<Ope
     source.open(schema).await.with_context(|| NotReady(format!("open {shown}")))
 }
 
-/// Logs a notice with its code. The field `check` repeats `code` under its former name.
+/// Logs a notice with its code.
 pub(crate) fn log_notice(notice: &Notice) {
-    let code = notice.code_id();
-    tracing::warn!(event = "check_failed", code, check = code, "{notice}");
+    tracing::warn!(event = "check_failed", code = notice.code_id(), "{notice}");
 }
 
 /// Logs what needs attention, and then what the relay delivers. If the database is slow to count,
@@ -182,7 +181,7 @@ pub(crate) async fn wait_for_source(
     loop {
         let error = match open_source(config, options).await {
             Ok(opened) => return opened,
-            Err(error) => Error::transient(format!("{error:#}")).with_code(find_code(&error)),
+            Err(error) => to_notice(&error).to_error(ErrorKind::Transient),
         };
         report(error.to_notice());
         let wait = retry.record_failure(&error, SystemClock.elapsed());
@@ -202,6 +201,7 @@ pub fn build_relay(
 ) -> Result<Relay> {
     let mut options = RelayOptions::new(config.group.clone(), generate_relay_id()?);
     options.wait_at_start = route.wait;
+    options.has_deadline = route.has_deadline;
     options.is_quiet = route.is_member;
     options.route.clone_from(&route.name);
     options.shared.clone_from(&route.shared);
@@ -213,8 +213,8 @@ pub fn build_relay(
         policy: RetentionPolicy { keep, batch: config.relay.prune_batch, dry_run: false },
     });
     let mut builder = Relay::builder(Arc::clone(&opened.source), opened.store.clone(), options);
-    for (options, rules, sink) in sinks.iter().map(|sink| config.add_rules(sink)) {
-        builder = builder.sink_with_rules(options, rules, sink);
+    for (options, sink) in sinks.iter().cloned() {
+        builder = builder.sink(options, sink);
     }
     let relay = builder.build().context("build the relay")?;
     relay.status().set_delivery_log(route.deliveries.clone().unwrap_or_default());

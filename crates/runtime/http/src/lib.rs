@@ -1,8 +1,7 @@
 //! An HTTP/1.1 server with timeouts, limits and origin checks, for ports that strangers and
 //! browsers can reach.
 //!
-//! **This crate is internal.** Depend on `postrider` or `postrider-app` instead. What earlier
-//! releases offered here keeps working, but new hidden items may change in any release.
+//! **This crate is internal.** Depend on `postrider` or `postrider-app` instead.
 //!
 //! Invariant: a handler only sees a complete request that no other web site has sent, except at the
 //! paths in `ServerOptions::health_paths`.

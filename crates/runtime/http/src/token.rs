@@ -10,15 +10,13 @@ const MIN_TOKEN_BYTES: usize = 32;
 /// Checks a configured token.
 ///
 /// # Errors
-/// A text that says what is wrong and how to create a good token.
-pub fn check_token(token: &str) -> Result<(), String> {
+/// What is wrong, and how to create a good token.
+pub fn check_token(token: &str) -> Result<(), (String, &'static str)> {
     if token.len() >= MIN_TOKEN_BYTES && token.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Ok(());
     }
-    Err(format!(
-        "needs {MIN_TOKEN_BYTES} or more ASCII characters and no spaces; create one with openssl \
-         rand -hex 32"
-    ))
+    let problem = format!("needs {MIN_TOKEN_BYTES} or more ASCII characters and no spaces");
+    Err((problem, "create one with openssl rand -hex 32"))
 }
 
 /// Returns the token of `Authorization: Bearer TOKEN`.

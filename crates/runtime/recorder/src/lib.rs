@@ -1,7 +1,6 @@
 //! Keeps the current value of each series that the `metrics` macros record.
 //!
-//! **This crate is internal.** Depend on `postrider` or `postrider-app` instead. What earlier
-//! releases offered here keeps working, but new hidden items may change in any release.
+//! **This crate is internal.** Depend on `postrider` or `postrider-app` instead.
 //!
 //! The formats for Prometheus and OTLP are in `postrider-telemetry`.
 

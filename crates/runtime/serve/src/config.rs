@@ -131,8 +131,9 @@ impl ReaderConfig {
             let problem = format!("another reader is called {:?}", self.name);
             return Err(Error::for_setting("name", problem).with_remedy("rename one"));
         }
-        postrider_http::check_token(self.token.expose())
-            .map_err(|text| Error::for_setting("token", text))?;
+        postrider_http::check_token(self.token.expose()).map_err(|(problem, remedy)| {
+            Error::for_setting("token", problem).with_remedy(remedy)
+        })?;
         if let Some(other) = others.iter().find(|other| other.token == self.token) {
             let problem = format!("reader {} has the same token", other.name);
             return Err(

@@ -94,7 +94,7 @@ impl Consumer {
     }
 
     async fn advance(&self, lease: HeldLease, to: &Position, published: u64) -> Result<()> {
-        let tally = Tally { published, parked: 0 };
+        let tally = Tally { published, ..Tally::default() };
         let written = self.store.checkpoints.advance(&lease, &self.name, to, tally).await;
         let _ = self.store.release(&lease).await;
         written

@@ -93,7 +93,7 @@ impl Scope {
 }
 
 fn check_syntax(pattern: &str, is_key: bool) -> ApiResult<()> {
-    find_foreign_syntax(pattern, is_key).map(Problem::bad_parameter).map_or(Ok(()), Err)
+    find_foreign_syntax(pattern, is_key).map_or(Ok(()), |it| Err(Problem::bad_parameter(it.detail)))
 }
 
 /// Adds the `include-…` and `exclude-…` parameters to `filter`. They work like a sink's filter

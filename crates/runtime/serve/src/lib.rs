@@ -26,4 +26,4 @@ mod watch;
 
 pub use config::{ReaderConfig, ServeConfig};
 pub use server::FeedServer;
-pub use syntax::find_foreign_syntax;
+pub use syntax::{ForeignSyntax, find_foreign_syntax};

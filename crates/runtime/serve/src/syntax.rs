@@ -3,17 +3,38 @@
 //!
 //! Such a pattern matches nothing, so its reader or sink would miss events in silence.
 
-/// Returns the remedy if `pattern` uses a syntax that Postrider does not have. A pattern for a key
+/// What is wrong with a pattern.
+#[derive(Debug, Clone, Copy)]
+pub struct ForeignSyntax {
+    /// What the syntax does not mean here.
+    pub problem: &'static str,
+    /// What to write instead.
+    pub remedy: &'static str,
+    /// Both as one text, for an HTTP response.
+    pub(crate) detail: &'static str,
+}
+
+macro_rules! foreign {
+    ($problem:literal, $remedy:literal) => {
+        ForeignSyntax {
+            problem: $problem,
+            remedy: $remedy,
+            detail: concat!($problem, "; ", $remedy),
+        }
+    };
+}
+
+/// Returns a finding if `pattern` uses a syntax that Postrider does not have. A pattern for a key
 /// may contain `,` and `|`.
-pub fn find_foreign_syntax(pattern: &str, is_key: bool) -> Option<&'static str> {
+pub fn find_foreign_syntax(pattern: &str, is_key: bool) -> Option<ForeignSyntax> {
     if pattern.starts_with('!') {
-        Some("'!' does not negate; exclude the pattern instead")
+        Some(foreign!("'!' does not negate", "exclude the pattern instead"))
     } else if pattern.starts_with(['^', '=']) {
-        Some("a pattern matches the whole text; remove the leading '^' or '='")
+        Some(foreign!("a pattern matches the whole text", "remove the leading '^' or '='"))
     } else if matches!(pattern.rsplit(['.', '/']).next(), Some(">" | "#")) {
-        Some("the only wildcard is '*'; use it instead of '>' or '#'")
+        Some(foreign!("the only wildcard is '*'", "use it instead of '>' or '#'"))
     } else if pattern.contains([',', '|']) && !is_key {
-        Some("a pattern has no alternatives; write one item for each")
+        Some(foreign!("a pattern has no alternatives", "write one item for each"))
     } else {
         None
     }

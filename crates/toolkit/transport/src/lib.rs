@@ -1,7 +1,6 @@
 //! How stores and sinks reach a server: TLS, tokens, sockets and shared connections.
 //!
-//! **This crate is internal.** Depend on `postrider` or `postrider-app` instead. What earlier
-//! releases offered here keeps working, but new hidden items may change in any release.
+//! **This crate is internal.** Depend on `postrider` or `postrider-app` instead.
 //!
 //! Invariant: a TLS setting means the same in every adapter, because only this crate interprets it.
 

@@ -98,7 +98,7 @@ impl Scratch {
         let text = format!("[source]\n{source}");
         let config = configuration::from_text(KINDS, &text, "demo", Requirement::Source);
         let config = config.map_err(|problems| {
-            let texts = Vec::from_iter(problems.list().iter().map(|one| one.text.as_str()));
+            let texts = Vec::from_iter(problems.list().iter().map(|one| &*one.text));
             Usage(format!("--database: {}", texts.join("; ")))
         })?;
         config.source.adapter.prepare_process(Some(&source))?;

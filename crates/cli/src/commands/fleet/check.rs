@@ -3,6 +3,7 @@
 //! Invariant: no server is contacted, so members that come from a query are not checked.
 
 use anyhow::Result;
+use postrider_core::Notice;
 use postrider_host::config::{Deployment, summarize_problems};
 use postrider_settings::{Lookup, Problem, Problems};
 
@@ -24,7 +25,10 @@ pub(crate) fn check_members(deployment: &Deployment, lookup: Lookup) -> Result<S
     }
     let file = &deployment.process().file;
     let members = block_on(Members::list(deployment)).map_err(|error| {
-        Problems::new(file, vec![fleet.section.refuse("folder", &format!("{error:#}"))])
+        Problems::new(
+            file,
+            vec![fleet.section.refuse("folder", Notice::from(format!("{error:#}")))],
+        )
     })?;
     let mut problems = Vec::new();
     // Keep the first member's sinks alive, so that the other members reuse their clients.
@@ -36,8 +40,7 @@ pub(crate) fn check_members(deployment: &Deployment, lookup: Lookup) -> Result<S
             Err(why) => {
                 // The problem names no setting. If the configuration comes from the environment,
                 // any name would be shown as an environment variable, and a member has none.
-                let text = format!("member {name:?}: {}", why.text);
-                problems.push(Problem { place: None, key: String::new(), text });
+                problems.push(Problem::of_file(format!("member {name:?}: {why}").into()));
             }
         }
     }

@@ -57,7 +57,7 @@ impl Report {
     /// if its code is only a warning or a note. `general` is the code for an error that has none.
     fn add_error(&mut self, subject: &str, general: &'static Code, why: &Notice) {
         let check = why.code.unwrap_or(general);
-        let findings = vec![Finding::from_text(check, why)];
+        let findings = vec![Finding::from_notice(check, why)];
         let subject = subject.to_owned();
         self.failures.push(Failure { level: Level::Problem, check, subject, findings });
     }

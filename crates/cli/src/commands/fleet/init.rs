@@ -64,8 +64,7 @@ pub(crate) fn run(deployment: &Deployment, args: &InitArgs, output: Output) -> R
         members.visit(&args.visit, TIMEOUT, work, report).await;
 
         let ready = results.values().filter(|result| result.is_ok()).count();
-        let warnings = deployment.list_former_keys();
-        let weaker = [deployment.list_weak_settings(), deployment.list_differences()].concat();
+        let weaker = deployment.list_weak_settings();
         let is_control_ready = control.as_ref().is_none_or(Result::is_ok);
         if output.json {
             let answer = json!({
@@ -75,7 +74,7 @@ pub(crate) fn run(deployment: &Deployment, args: &InitArgs, output: Output) -> R
                 "failed": total - ready,
                 "members": Vec::from_iter(results.into_iter().map(|(name, it)| to_json(&name, it))),
             });
-            output.print_json_line(&add_advice(answer, &warnings, &weaker))?;
+            output.print_json_line(&add_advice(answer, &[], &weaker))?;
         } else {
             control.iter().try_for_each(|result| print_result(CONTROL, result, output))?;
             results.iter().try_for_each(|(name, result)| print_result(name, result, output))?;
@@ -86,7 +85,7 @@ pub(crate) fn run(deployment: &Deployment, args: &InitArgs, output: Output) -> R
                 let remedy = "correct the failures, and run postrider init again";
                 output.print_styled(TextStyle::Bad, format!("{summary}; {remedy}"))?;
             }
-            print_advice(&warnings, &weaker, output)?;
+            print_advice(&[], &weaker, output)?;
         }
         let is_enough = ready == total || (args.allow_failures && ready > 0);
         Ok(if is_enough && is_control_ready { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -107,7 +106,7 @@ fn to_json(name: &str, result: InitResult) -> Json {
         "ready": error.is_none(),
         "changes": changes,
         "code": error.as_ref().and_then(Notice::code_id),
-        "error": error.map(|error| error.text),
+        "error": error.map(String::from),
     });
     add_advice(answer, &advice.attention, &advice.weaker)
 }

@@ -74,7 +74,7 @@ impl MemberStatus {
             "deadLetters": self.dead_letters,
             "pending": self.pending,
             "lagSeconds": self.lag.map(|lag| lag.as_secs_f64()),
-            "problem": first.map(|notice| &notice.text),
+            "problem": first.map(ToString::to_string),
             "code": first.and_then(Notice::code_id),
         });
         add_advice(answer, &self.warnings, &[])
@@ -111,8 +111,8 @@ pub(crate) fn run(
         let warning = match &relays {
             Some(Err(why)) => Some(why.clone().prefixed("control database: ")),
             Some(Ok(relays)) if relays.iter().all(|relay| relay["slots"] == 0) => {
-                let text = "no relay holds a slot; start postrider run, or resume a drained relay";
-                Some(codes::RELAYS_RUNNING.notice(text))
+                let notice = codes::RELAYS_RUNNING.notice("no relay holds a slot");
+                Some(notice.with_remedy("start postrider run, or resume a drained relay"))
             }
             _ => None,
         };
@@ -197,7 +197,7 @@ pub(crate) fn print(document: &Json, shows_all: bool, output: Output) -> Result<
     output.print_section(&["RELAY", "SLOTS"], &relays)?;
     let to_notice = |one: &Json, field: &str| {
         let code = one["code"].as_str().and_then(|id| KINDS.find_code(id));
-        Some(Notice { code, text: one[field].as_str()?.to_owned() })
+        Some(Notice::new(code, one[field].as_str()?))
     };
     let mut warnings: Vec<_> = list("findings").filter_map(|one| to_notice(one, "text")).collect();
     let general = warnings.len();

@@ -88,7 +88,7 @@ fn describe(relay: &RelayView, picture: &Picture) -> FleetRelay {
         slots: facts.map(|facts| facts.slots),
         published: facts.map(|facts| facts.published),
         version: facts.map(|facts| facts.version.clone()),
-        problem: relay.problem.as_ref().map(|problem| problem.text.clone()),
+        problem: relay.problem.as_ref().map(ToString::to_string),
     }
 }
 
@@ -174,7 +174,7 @@ impl FleetRelay {
             td.n { (format_or_dash(self.slots, count)) }
             td {
                 @if let Some(version) = &self.version { (render_text(version)) }
-                @else { "No summary yet. A relay of an older release shares none." }
+                @else { "No summary yet." }
                 @if let Some(problem) = &self.problem { small { (render_message(problem)) } }
             }
         }

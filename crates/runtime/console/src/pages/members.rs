@@ -248,7 +248,7 @@ fn describe(one: &MemberView) -> Member {
         dead_letters: one.counts.map(|counts| counts.dead_letters),
         pauses: one.counts.map(|counts| counts.pauses),
         published: (local.state != MemberState::Elsewhere).then_some(local.published),
-        problem: one.problem.as_ref().map(|problem| problem.text.clone()),
+        problem: one.problem.as_ref().map(ToString::to_string),
         code: one.problem.as_ref().and_then(|problem| problem.code_id()),
     }
 }

@@ -11,7 +11,7 @@ use postrider_core::{Clock, ConsumerName, PartitionId, Record, StartFrom};
 use postrider_host::config::SinkConfig;
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::replay::{Range, find_end, warn_of_dropping};
-use postrider_relay::{ReplayDetails, ReplayProgress, SystemClock};
+use postrider_relay::{ReplayProgress, ReplayReport, SystemClock};
 use tokio_util::sync::CancellationToken;
 
 use crate::call::{Call, refuse};
@@ -221,28 +221,29 @@ async fn run(call: &Call, job: &ReplayJob, Events { range, only }: Events) -> Re
             (job.published, job.duplicates) = (now.published, now.duplicates);
         });
     };
-    let details = match only {
+    let report = match only {
         Some((partition, record)) => replay.run_one(&partition, record, show).await,
-        None => replay.run_with_details(&ConsumerName::new("postrider-replay")?, show).await,
+        None => replay.run(&ConsumerName::new("postrider-replay")?, show).await,
     };
-    let details = details.source_context("replay")?;
-    update(call, &|job| record_details(job, &details));
+    let report = report.source_context("replay")?;
+    update(call, &|job| record_report(job, &report));
     sink.close().await.context("close the sink")?;
-    Ok(details.report.failures)
+    Ok(report.failures)
 }
 
-fn record_details(job: &mut ReplayJob, details: &ReplayDetails) {
-    let mut failed: Vec<_> = details.report.failed.iter().zip(&details.failed_keys).collect();
+fn record_report(job: &mut ReplayJob, report: &ReplayReport) {
+    let mut failed: Vec<_> = report.failed.iter().collect();
     // The keys that were left out because of their dead letters have a list of their own, so other
     // failures come first.
-    failed.sort_by_key(|(_, key)| details.blocked.contains_key(*key));
-    let errors = failed.iter().map(|((at, why), key)| format!("{at}: key {key}: {why}"));
-    let blocked = details.blocked.iter().take(MAX_BLOCKED);
+    failed.sort_by_key(|one| report.blocked.contains_key(&one.key));
+    let errors =
+        failed.iter().map(|one| format!("{}: key {}: {}", one.position, one.key, one.reason));
+    let blocked = report.blocked.iter().take(MAX_BLOCKED);
     job.errors = errors.take(MAX_ERRORS).collect();
-    job.failures = details.report.failures;
-    job.filtered = details.filtered;
-    job.blocked_events = details.blocked_events;
-    job.blocked_keys = details.blocked_keys;
+    job.failures = report.failures;
+    job.filtered = report.filtered;
+    job.blocked_events = report.blocked_events;
+    job.blocked_keys = report.blocked_keys;
     job.blocked =
         blocked.map(|(key, &events)| BlockedKey { key: key.to_string(), events }).collect();
 }

@@ -77,13 +77,13 @@ async fn read(call: &Call) -> ViewResult {
     let failures = status.iter().flat_map(|one| one.list_failures(&name)).map(|one| Failure {
         key: one.key.to_string(),
         event_id: one.event_id.map(|id| id.to_string()),
-        reason: one.error.to_notice().text,
+        reason: one.error.to_notice().into(),
         attempt: Attempt::new(call, &one.error.to_attempt(one.at)),
     });
     Ok(Box::new(OpenSink {
         sink,
         filter: call.config.describe_filter(config),
-        rate_limit: config.rules.rate.as_ref().map(ToString::to_string),
+        rate_limit: config.options.rate.as_ref().map(ToString::to_string),
         next_retry_at: next_retry.map(|wait| format_time(SystemClock.now().plus(wait))),
         failures: failures.collect(),
         findings,

@@ -14,9 +14,10 @@ use postrider_adapter::Observation::{AsAssumed, Otherwise};
 use postrider_adapter::text::format_duration;
 use postrider_adapter::{OpenSource, TransactionEnd, Writer, run_bounded};
 use postrider_core::{
-    Acquired, Error, GroupName, PartitionId, RelayId, SchemaOnOpen, Sink, pluralise,
+    Acquired, Error, ErrorKind, GroupName, PartitionId, RelayId, SchemaOnOpen, Sink, pluralise,
 };
 use postrider_host::config::OpenSink;
+use postrider_host::error::to_notice;
 use postrider_host::{RouteOptions, build_relay};
 use postrider_relay::RelayStatus;
 use tokio::task::JoinSet;
@@ -190,7 +191,7 @@ impl Probe<'_> {
         let mut options = RouteOptions::default();
         options.wait = true;
         let relay = build_relay(&self.plan.config, &opened, &sinks, &options);
-        let relay = relay.map_err(|error| Error::permanent(format!("{error:#}")));
+        let relay = relay.map_err(|error| to_notice(&error).to_error(ErrorKind::Permanent));
         let relay = self.accept(SOURCE, relay)?;
         let stop = CancellationToken::new();
         self.relay = Some((relay.status(), stop.clone()));

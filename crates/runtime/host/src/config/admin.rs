@@ -47,7 +47,10 @@ impl AdminConfig {
             None => {}
             Some(text) if find_choice(text, ["off"]).is_some() => config.listen = Listen::Off,
             Some(text) => {
-                let refuse = |text| Error::for_setting("listen", format!("{text}, or \"off\""));
+                let refuse = |error: Error| {
+                    let remedy = format!("{}, or \"off\"", error.remedy().unwrap_or_default());
+                    Error::for_setting("listen", error.problem()).with_remedy(remedy)
+                };
                 config.set_address(parse_listen(text).map_err(refuse)?)?;
             }
         }
@@ -136,7 +139,8 @@ fn check_tokens(keys: &ListenConfig) -> Result<()> {
     let ListenConfig { viewer_token, operator_token, .. } = keys;
     for (key, token) in [("viewer_token", viewer_token), ("operator_token", operator_token)] {
         let Some(token) = token else { continue };
-        check_token(token.expose()).map_err(|text| Error::for_setting(key, text))?;
+        check_token(token.expose())
+            .map_err(|(problem, remedy)| Error::for_setting(key, problem).with_remedy(remedy))?;
     }
     if operator_token.is_some() && operator_token == viewer_token {
         let error = Error::permanent("operator_token: is the same as viewer_token");

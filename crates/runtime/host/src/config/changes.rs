@@ -61,7 +61,7 @@ impl SinkConfig {
             kind: (*kind).to_owned(),
             destination: section.unresolved.is_empty().then_some(destination),
             receiver,
-            filter: hash_text(self.rules.filter.to_string()),
+            filter: hash_text(self.options.filter.to_string()),
             settings: hash_sections(String::new(), &mut [(*kind, &settings)].into_iter()),
         }
     }
@@ -130,7 +130,6 @@ impl Config {
         compare(relay, &new_relay, |_| true);
         compare(trace, &new_trace, |_| true);
         let mut merged = Self { sinks: new.sinks, weak: new.weak, ..self.clone() };
-        merged.former_keys = new.former_keys;
         if takes_tables {
             merged.source = new.source;
         }

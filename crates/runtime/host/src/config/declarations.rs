@@ -69,7 +69,7 @@ fn no_kind_redefines_a_key_that_every_sink_has() {
             keys.extend(DeliveryConfig::keys());
         }
         let mut names = BTreeSet::from([KIND]);
-        for name in keys.iter().flat_map(|key| [Some(key.name), key.was]).flatten() {
+        for name in keys.iter().map(|key| key.name) {
             assert!(names.insert(name), "{table} has {name} twice");
         }
     }
@@ -140,7 +140,7 @@ fn render_rows(keys: &[&Key]) -> String {
             Shape::Secrets => "list of secrets",
             Shape::Texts => "list of strings",
             Shape::Tables(_) => "list of tables",
-            Shape::SecretTable if key.has_templates() => "table of templates",
+            Shape::SecretTable if key.has_templates => "table of templates",
             Shape::SecretTable => "table of secrets",
             Shape::Choice(words) => &format!("`{}`", words.join("`, `")),
             Shape::Duration | Shape::Size | Shape::Integer => &key.format_range(),
@@ -149,8 +149,7 @@ fn render_rows(keys: &[&Key]) -> String {
             Shape::Switch => "`true`, `false`",
         };
         let meaning = key.doc.replace('|', "\\|");
-        let former = key.was.map(|name| format!(" Formerly `{name}`.")).unwrap_or_default();
-        table += &format!("| `{}` | {default} | {values} | {meaning}{former} |\n", key.name);
+        table += &format!("| `{}` | {default} | {values} | {meaning} |\n", key.name);
     }
     table
 }

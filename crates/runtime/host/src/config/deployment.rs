@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use postrider_adapter::Kinds;
 use postrider_core::{Notice, codes};
-use postrider_settings::{ENVIRONMENT, Lookup, Problem, Problems, Reader};
+use postrider_settings::{ENVIRONMENT, Lookup, Problem, Problems, Reader, advise};
 use serde_json::{Value as Json, json};
 
 use super::environment;
@@ -53,8 +53,12 @@ pub fn load(
 ) -> Result<Config, Problems> {
     let text = match load_deployment(kinds, file, requirement, lookup)? {
         Deployment::Single(config) => return Ok(*config),
-        Deployment::Routes(_) => "the file has named routes; choose one with --route NAME",
-        Deployment::Fleet(_) => "the file has a fleet; choose a member with --member NAME",
+        Deployment::Routes(_) => {
+            advise("the file has named routes", "choose one with --route NAME")
+        }
+        Deployment::Fleet(_) => {
+            advise("the file has a fleet", "choose a member with --member NAME")
+        }
     };
     Err(refuse_file(file, text))
 }
@@ -72,8 +76,10 @@ pub fn load_route(
 ) -> Result<Config, Problems> {
     let text = match read(Input { kinds, text: "", file, requirement, lookup }, Some(name))? {
         Deployment::Routes(mut only) => return Ok(only.remove(0)),
-        Deployment::Single(_) => "the file has no [[route]]; remove --route",
-        Deployment::Fleet(_) => "the file has a fleet, and no [[route]]; use --member NAME",
+        Deployment::Single(_) => advise("the file has no [[route]]", "remove --route"),
+        Deployment::Fleet(_) => {
+            advise("the file has a fleet, and no [[route]]", "use --member NAME")
+        }
     };
     Err(refuse_file(file, text))
 }
@@ -84,7 +90,7 @@ fn read(input: Input<'_>, only: Option<&str>) -> Result<Deployment, Problems> {
         // If there is no file, misspelt `POSTRIDER_` variables were probably meant as the
         // configuration.
         let notices = environment::describe_misspelt("").into_iter();
-        let hints = notices.map(|one| Problem { place: None, key: String::new(), text: one.text });
+        let hints = notices.map(Problem::of_file);
         Problems::new(file, problems.list().iter().cloned().chain(hints).collect())
     })?;
     let input = Input { text: &text, ..input };
@@ -130,7 +136,10 @@ impl Config {
             }
             Origin::Member(member) => match load_deployment(*kinds, file, all, Lookup::Resolve)? {
                 Deployment::Fleet(fleet) => fleet.configure(member),
-                _ => Err(refuse_file(file, "[fleet] is gone; put it back, or restart the relay")),
+                _ => Err(refuse_file(
+                    file,
+                    advise("[fleet] is gone", "put it back, or restart the relay"),
+                )),
             },
         }
     }
@@ -195,31 +204,12 @@ impl Deployment {
         }
     }
 
-    /// Returns [`Config::list_weak_settings`] of the whole file.
+    /// Returns [`Config::list_weak_settings`] of the whole file. Every route repeats the notices of
+    /// the shared sections, so duplicates are dropped.
     pub fn list_weak_settings(&self) -> Vec<Notice> {
-        self.collect_notices(Config::list_weak_settings)
-    }
-
-    /// Returns [`Config::list_differences`] for a single route. The list is empty for a file with
-    /// `[[route]]` or `[fleet]`, because Postrider's first release could not read such files.
-    pub fn list_differences(&self) -> Vec<Notice> {
-        match self {
-            Self::Single(config) => config.list_differences(),
-            Self::Routes(_) | Self::Fleet(_) => Vec::new(),
-        }
-    }
-
-    /// Returns a warning for each renamed setting that the file gives under its former name.
-    pub fn list_former_keys(&self) -> Vec<Notice> {
-        self.collect_notices(|config| config.former_keys.clone())
-    }
-
-    /// Collects the notices of all routes. Every route repeats the notices of the shared sections,
-    /// so duplicates are dropped.
-    fn collect_notices(&self, list: fn(&Config) -> Vec<Notice>) -> Vec<Notice> {
         let control = if let Self::Fleet(fleet) = self { fleet.control.as_ref() } else { None };
         let mut all = Vec::new();
-        for mut notices in self.configs().iter().chain(control).map(list) {
+        for mut notices in self.configs().iter().chain(control).map(Config::list_weak_settings) {
             notices.retain(|notice| !all.contains(notice));
             all.extend(notices);
         }

@@ -55,7 +55,7 @@ impl Config {
         if places.any(|place| self.references.contains(&place.line)) {
             return "hidden, because a pattern comes from a variable or a file".to_owned();
         }
-        sink.rules.filter.to_string()
+        sink.options.filter.to_string()
     }
 
     /// Returns every setting with its value or default, laid out like the file.

@@ -8,9 +8,9 @@ use std::path::Path;
 
 use postrider_adapter::MemberRows;
 use postrider_core::{Error, Result};
-use postrider_settings::{Problems, read_text_file};
+use postrider_settings::{Problems, advise, read_text_file};
 
-use super::file::refuse_file;
+use super::file::{describe_unreadable, refuse_file};
 use super::member::{Member, QUERY, check_name};
 
 /// The limit on files in the folder. It equals the limit on rows of a query.
@@ -31,15 +31,13 @@ pub(super) fn read_folder(
     keys: &[&str],
     had_values: &dyn Fn(&str) -> bool,
 ) -> Result<Entries> {
-    let explain = |cause: io::Error| {
-        Error::transient(format!("read the members' folder {}", folder.display()))
-            .with_source(cause)
-    };
+    let what = format!("read the members' folder {}", folder.display());
+    let explain = |cause: io::Error| Error::transient(what.clone()).with_source(cause);
     let mut entries = Entries::new();
     for (count, found) in std::fs::read_dir(folder).map_err(explain)?.enumerate() {
         if count >= MAX_FILES {
-            let text = format!("it has more than {MAX_FILES} files; split the fleet");
-            return Err(explain(io::Error::other(text)));
+            let text = format!("{what}: it has more than {MAX_FILES} files");
+            return Err(Error::transient(text).with_remedy("split the fleet"));
         }
         let found = found.map_err(explain)?;
         let file = found.path();
@@ -52,16 +50,20 @@ pub(super) fn read_folder(
         if let Some(stem) = lower.strip_suffix(".toml") {
             let name = &whole[..stem.len()];
             let entry = match read_file(&file) {
-                Err(error) => Err(refuse_file(&file, &format!("can't be read: {error}"))),
+                Err(error) => Err(refuse_file(&file, describe_unreadable(&error))),
                 Ok(text) if text.is_empty() && had_values(name) => Err(refuse_file(
                     &file,
-                    "is empty, as if it were being written; if that is meant, add a comment",
+                    advise(
+                        "is empty, as if it were being written",
+                        "if that is meant, add a comment",
+                    ),
                 )),
                 Ok(text) => Member::parse_file(name, &file, &text, keys),
             };
             insert(&mut entries, name, entry, &file);
         } else if WRONG_ENDINGS.iter().any(|ending| lower.ends_with(ending)) {
-            let text = "is not read; write it as TOML and name it NAME.toml, or remove it";
+            let text =
+                advise("is not read", "write it as TOML and name it NAME.toml, or remove it");
             entries.insert(whole, Err(refuse_file(&file, text)));
         }
     }
@@ -108,6 +110,7 @@ pub(super) fn read_rows(answer: &MemberRows, keys: &[&str]) -> Result<Entries> {
 }
 
 fn insert(entries: &mut Entries, name: &str, entry: Result<Member, Problems>, origin: &Path) {
-    let twice = || Err(refuse_file(origin, "two entries have this name; remove one of them"));
+    let twice =
+        || Err(refuse_file(origin, advise("two entries have this name", "remove one of them")));
     entries.entry(name.to_owned()).and_modify(|earlier| *earlier = twice()).or_insert(entry);
 }

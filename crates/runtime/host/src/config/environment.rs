@@ -10,7 +10,7 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use postrider_core::{Notice, codes};
-use postrider_settings::{ENVIRONMENT, Problem, Problems, nearest};
+use postrider_settings::{ENVIRONMENT, Problem, Problems, advise, nearest};
 use toml::{Table, Value};
 
 const PREFIX: &str = "POSTRIDER_";
@@ -46,11 +46,13 @@ fn is_setting(name: &str) -> bool {
 
 /// Refuses variables with settings when there is a file, unless the file's `text` refers to them.
 pub(super) fn check_unused(file: &Path, text: &str) -> Result<(), Problems> {
-    let remedy = "settings come from a file or from variables, not from both; unset it, refer to \
-                  it in the file as \"env:NAME\", or use --config env:";
+    let both = advise(
+        "settings come from a file or from variables, not from both",
+        "unset it, refer to it in the file as \"env:NAME\", or use --config env:",
+    );
     let unused =
         list_variables().into_keys().filter(|name| is_setting(name) && !text.contains(name));
-    Problems::check(file, unused.map(|name| refuse(&name, remedy)).collect())
+    Problems::check(file, unused.map(|name| refuse(&name, both.clone())).collect())
 }
 
 /// Warns of each variable that looks like a misspelt setting, unless `text` uses it.
@@ -58,10 +60,12 @@ pub(super) fn describe_misspelt(text: &str) -> Vec<Notice> {
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     let describe = |name: String| {
         let meant = correct_name(&name)?;
-        Some(codes::CONFIG_VARIABLE.notice(format!(
-            "the variable {name} is ignored; put the setting in the file, or without a file write \
-             two underscores between the levels: {meant}"
-        )))
+        Some(codes::CONFIG_VARIABLE.notice(format!("the variable {name} is ignored")).with_remedy(
+            format!(
+                "put the setting in the file, or without a file write two underscores between the \
+                 levels: {meant}"
+            ),
+        ))
     };
     names.filter(|name| !text.contains(name)).filter_map(describe).collect()
 }
@@ -80,8 +84,8 @@ fn correct_name(name: &str) -> Option<String> {
     (SECTIONS.contains(&section) && !is_of_kubernetes).then(|| format!("{PREFIX}{section}__{key}"))
 }
 
-fn refuse(name: &str, text: &str) -> Problem {
-    Problem { place: None, key: String::new(), text: format!("{name}: {text}") }
+fn refuse(name: &str, text: Notice) -> Problem {
+    Problem::of_file(text.prefixed(&format!("{name}: ")))
 }
 
 /// Returns the text of a TOML file with the settings of `variables`. The text may hold secrets.
@@ -95,7 +99,9 @@ pub(super) fn format_toml(variables: &BTreeMap<String, OsString>) -> Result<Stri
     entries.sort();
     let mut problems = Vec::new();
     for (path, name) in entries {
-        let text = variables[name].to_str().ok_or("is not valid UTF-8; correct its value");
+        let text = variables[name]
+            .to_str()
+            .ok_or_else(|| advise("is not valid UTF-8", "correct its value"));
         // A generated password may contain `${`. Passing it as `env:NAME` keeps that from being
         // read as a variable.
         let reference = format!("env:{name}");
@@ -104,7 +110,8 @@ pub(super) fn format_toml(variables: &BTreeMap<String, OsString>) -> Result<Stri
             text.map(|text| if is_secret && text.contains("${") { &reference } else { text });
         // A table as one value keeps names such as `__TypeId__`, which a variable's name cannot.
         let is_table = matches!(path.last(), Some(Step::Key(key)) if TABLES.contains(&&**key));
-        let table = text.ok().filter(|_| is_table).and_then(|text| text.trim().parse().ok());
+        let table =
+            text.as_ref().ok().filter(|_| is_table).and_then(|text| text.trim().parse().ok());
         let value = table.filter(Value::is_table).map_or_else(|| text.and_then(parse_value), Ok);
         let done = value.and_then(|value| insert(&mut root, &path, value));
         problems.extend(done.err().map(|text| refuse(name, text)));
@@ -148,23 +155,23 @@ fn split_name(name: &str) -> Vec<Step> {
 }
 
 /// Returns a list of strings for `["a", "b"]`, and the text itself otherwise.
-fn parse_value(text: &str) -> Result<Value, &'static str> {
+fn parse_value(text: &str) -> Result<Value, Notice> {
     let text = text.trim_end_matches(['\r', '\n']);
     match text.trim().parse::<Value>() {
         Ok(Value::Array(items)) if items.iter().all(Value::is_str) => Ok(items.into()),
         // `docker run --env-file` keeps the quotes around a value, but a shell and Compose remove
         // them.
-        Ok(Value::String(_)) => {
-            Err("the value is in quotes; remove them, or if they belong to it, \
-                                     put it in another variable and write env:NAME")
-        }
+        Ok(Value::String(_)) => Err(advise(
+            "the value is in quotes",
+            "remove them, or if they belong to it, put it in another variable and write env:NAME",
+        )),
         _ => Ok(text.into()),
     }
 }
 
 /// Sets the value at `path` below `node`. An empty table stands for a node that has no value yet.
-fn insert(mut node: &mut Value, path: &[Step], value: Value) -> Result<(), &'static str> {
-    const TAKEN: &str = "another variable sets the same setting; remove one of them";
+fn insert(mut node: &mut Value, path: &[Step], value: Value) -> Result<(), Notice> {
+    let taken = || advise("another variable sets the same setting", "remove one of them");
     let is_free = |node: &Value| node.as_table().is_some_and(Table::is_empty);
     for step in path {
         if is_free(node) && matches!(step, Step::Index(_)) {
@@ -176,13 +183,14 @@ fn insert(mut node: &mut Value, path: &[Step], value: Value) -> Result<(), &'sta
             }
             (Step::Index(index), Value::Array(list)) => {
                 list.extend((*index == list.len()).then(|| Value::Table(Table::new())));
-                list.get_mut(*index).ok_or("an earlier number is missing; count from 0")?
+                list.get_mut(*index)
+                    .ok_or_else(|| advise("an earlier number is missing", "count from 0"))?
             }
-            _ => return Err(TAKEN),
+            _ => return Err(taken()),
         };
     }
     if !is_free(node) {
-        return Err(TAKEN);
+        return Err(taken());
     }
     *node = value;
     Ok(())

@@ -4,7 +4,8 @@ use std::io::Read;
 use std::path::Path;
 use std::sync::OnceLock;
 
-use postrider_settings::{ENVIRONMENT, Problem, Problems, decode_text};
+use postrider_core::{Error, Notice};
+use postrider_settings::{ENVIRONMENT, Problem, Problems, advise, decode_text};
 
 use super::environment;
 use super::parse::Requirement;
@@ -24,12 +25,11 @@ pub fn read_text(file: &Path, requirement: Requirement) -> Result<String, Proble
         return environment::format_toml(&environment::list_variables());
     }
     let bytes = read(file).map_err(|error| explain_unreadable(file, requirement, &error))?;
-    // Only a file whose lines end in a bare `\r` is converted. TOML accepts `\r\n`, and
-    // `config upgrade` must preserve it.
+    // Only a file whose lines end in a bare `\r` is converted. TOML accepts `\r\n`.
     let normalize =
         |text: String| if text.contains('\n') { text } else { text.replace('\r', "\n") };
     decode_text(&bytes).map(normalize).map_err(|place| {
-        let text = "invalid UTF-8 at this position; save the file as UTF-8".to_owned();
+        let text = advise("invalid UTF-8 at this position", "save the file as UTF-8");
         Problems::new(file, vec![Problem { place: Some(place), key: String::new(), text }])
     })
 }
@@ -49,31 +49,37 @@ fn read_bounded(file: impl Read) -> std::io::Result<Vec<u8>> {
     let mut text = Vec::new();
     file.take(MAX_FILE_BYTES + 1).read_to_end(&mut text)?;
     if text.len() as u64 > MAX_FILE_BYTES {
-        let text = format!(
-            "the file is larger than the limit of {MAX_FILE_BYTES} bytes; choose another file \
-             with --config"
-        );
-        return Err(std::io::Error::new(std::io::ErrorKind::FileTooLarge, text));
+        let text = format!("the file is larger than the limit of {MAX_FILE_BYTES} bytes");
+        let error = Error::permanent(text).with_remedy("choose another file with --config");
+        return Err(std::io::Error::new(std::io::ErrorKind::FileTooLarge, error));
     }
     Ok(text)
 }
 
 fn explain_unreadable(file: &Path, requirement: Requirement, error: &std::io::Error) -> Problems {
     let text = match (error.kind(), requirement) {
-        (std::io::ErrorKind::NotFound, Requirement::Source) => {
-            "there is no such file; create it with postrider config new DATABASE DESTINATION, \
-             choose another file with --config, or give a SQLite database with --source"
-        }
-        (std::io::ErrorKind::NotFound, Requirement::SourceAndSinks | Requirement::Serve) => {
-            "there is no such file; create it with postrider config new DATABASE DESTINATION, or \
-             choose another file with --config"
-        }
-        _ => &format!("can't be read: {error}"),
+        (std::io::ErrorKind::NotFound, Requirement::Source) => advise(
+            "there is no such file",
+            "create it with postrider config new DATABASE DESTINATION, choose another file with \
+             --config, or give a SQLite database with --source",
+        ),
+        (std::io::ErrorKind::NotFound, Requirement::SourceAndSinks | Requirement::Serve) => advise(
+            "there is no such file",
+            "create it with postrider config new DATABASE DESTINATION, or choose another file with \
+             --config",
+        ),
+        _ => describe_unreadable(error),
     };
     refuse_file(file, text)
 }
 
+/// Says why a file can't be read, with the remedy if the error has one.
+pub(super) fn describe_unreadable(error: &std::io::Error) -> Notice {
+    let own = error.get_ref().and_then(|cause| cause.downcast_ref::<Error>());
+    own.map_or_else(|| error.to_string().into(), Error::to_notice).prefixed("can't be read: ")
+}
+
 /// Returns a problem that concerns the whole file, and so has no line and no key.
-pub(super) fn refuse_file(file: &Path, text: &str) -> Problems {
-    Problems::new(file, vec![Problem { place: None, key: String::new(), text: text.to_owned() }])
+pub(super) fn refuse_file(file: &Path, text: Notice) -> Problems {
+    Problems::new(file, vec![Problem::of_file(text)])
 }

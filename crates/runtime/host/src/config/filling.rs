@@ -6,8 +6,10 @@
 
 use std::collections::BTreeSet;
 
-use postrider_core::Secret;
-use postrider_settings::{Key, Lookup, Place, Problem, Section, Shape, Value, resolve_reference};
+use postrider_core::{Notice, Secret};
+use postrider_settings::{
+    Key, Lookup, Place, Problem, Section, Shape, Value, advise, resolve_reference,
+};
 use toml::de::DeValue;
 
 use super::member::Member;
@@ -22,15 +24,15 @@ const NAMING_KEYS: [&str; 8] =
 /// Why the placeholders in a setting of the template can't be filled in.
 pub(super) enum Unfilled {
     /// The mistake is in the template's setting, such as a misspelt placeholder.
-    Template(String),
+    Template(Notice),
     /// The mistake is in the member's file or row, such as a missing label.
     Member(Problem),
 }
 
 impl Unfilled {
-    pub(super) fn into_problem(self, locate: impl FnOnce(&str) -> Problem) -> Problem {
+    pub(super) fn into_problem(self, locate: impl FnOnce(Notice) -> Problem) -> Problem {
         match self {
-            Self::Template(text) => locate(&text),
+            Self::Template(text) => locate(text),
             Self::Member(problem) => problem,
         }
     }
@@ -142,8 +144,9 @@ impl<'a> Filler<'a> {
                     continue;
                 }
                 (Part::Misspelt(word), _) => {
-                    return Err(Unfilled::Template(format!(
-                        "no placeholder starts with {word:?}; write {{member}} or {{label.NAME}}"
+                    return Err(Unfilled::Template(advise(
+                        format!("no placeholder starts with {word:?}"),
+                        "write {member} or {label.NAME}",
                     )));
                 }
                 (Part::Member | Part::Label(_), None) => (SAMPLE, None),
@@ -170,12 +173,11 @@ impl<'a> Filler<'a> {
             let after: String =
                 rest.map(|part| if let Part::Literal(text) = part { *text } else { "x" }).collect();
             filled += &escape(key, &filled, value, &after).ok_or_else(|| {
-                let text = format!(
-                    "the member's value can't stand in `{}`; use only letters, digits, -, _, . \
-                     and :, and start with a letter or a digit",
-                    key.name
+                let text = advise(
+                    format!("the member's value can't stand in `{}`", key.name),
+                    "use only letters, digits, -, _, . and :, and start with a letter or a digit",
                 );
-                let own = label.map(|label| Unfilled::Member(label.refuse(&text)));
+                let own = label.map(|label| Unfilled::Member(label.refuse(text.clone())));
                 own.unwrap_or(Unfilled::Template(text))
             })?;
         }
@@ -184,8 +186,10 @@ impl<'a> Filler<'a> {
 }
 
 fn refuse_missing(key: &Key, label: &str) -> Unfilled {
-    let text =
-        format!("is missing or empty; set it, because the template's `{}` uses it", key.name);
+    let text = advise(
+        "is missing or empty",
+        format!("set it, because the template's `{}` uses it", key.name),
+    );
     Unfilled::Member(Problem { place: None, key: format!("labels.{label}"), text })
 }
 
@@ -202,9 +206,10 @@ pub(super) fn set_own_value(
         Some(_) => resolve_reference(key.name, own.text.expose(), &section.folder, lookup),
         None => Ok(Some(own.text.clone())),
     };
-    let Some(text) = found.map_err(|text| own.refuse(&text))? else { return Ok(()) };
+    let Some(text) = found.map_err(|text| own.refuse(text))? else { return Ok(()) };
     // The error must not show the value: a wrong reference or a mixed-up column may hold a secret.
     let quoted = format!("{:?}", text.expose());
     let place = section.place.unwrap_or(Place::START);
-    section.set(key, text, place).map_err(|text| own.refuse(&text.replace(&quoted, "the value")))
+    let hide = |problem: &str| problem.replace(&quoted, "the value");
+    section.set(key, text, place).map_err(|text| own.refuse(text.map_problem(hide)))
 }

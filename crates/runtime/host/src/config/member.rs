@@ -10,7 +10,7 @@ use std::path::Path;
 use postrider_adapter::fleet_codes::FLEET_MEMBER;
 use postrider_core::{Notice, Secret};
 use postrider_settings::{
-    Lookup, Place, Problem, Problems, Reader, describe_type, has_reference, suggest,
+    Lookup, Place, Problem, Problems, Reader, advise, ask_if_meant, describe_type, has_reference,
 };
 use toml::de::{DeTable, DeValue};
 
@@ -66,8 +66,8 @@ impl PartialEq for MemberValue {
 }
 
 impl MemberValue {
-    pub(super) fn refuse(&self, text: &str) -> Problem {
-        Problem { place: self.place, key: self.key.to_string(), text: text.to_owned() }
+    pub(super) fn refuse(&self, text: Notice) -> Problem {
+        Problem { place: self.place, key: self.key.to_string(), text }
     }
 }
 
@@ -136,14 +136,17 @@ impl Member {
                     member.read_table(written, table, keys, &mut reader);
                     continue;
                 }
-                ("name", _) => "a member has the name of its file; remove this line".to_owned(),
-                _ if keys.contains(&written) => "is in no section; put [source] above it".into(),
-                _ => format!(
-                    "a member's file has only the sections [source] and [labels]{}",
-                    suggest(written, ["source", "labels"].into_iter().filter(|it| *it != written))
+                ("name", _) => advise("a member has the name of its file", "remove this line"),
+                _ if keys.contains(&written) => advise("is in no section", "put [source] above it"),
+                _ => advise(
+                    "a member's file has only the sections [source] and [labels]",
+                    ask_if_meant(
+                        written,
+                        ["source", "labels"].into_iter().filter(|it| *it != written),
+                    ),
                 ),
             };
-            reader.report(reader.place_of(section), written, &text);
+            reader.report(reader.place_of(section), written, text);
         }
         member.finish(reader.problems)
     }
@@ -158,25 +161,29 @@ impl Member {
         for (key, value) in table {
             let written: &str = key.get_ref();
             let text = match value.get_ref() {
-                _ if name == "source" && !keys.contains(&written) => Err(format!(
-                    "a member can set only {}, and the rest comes from the template{}",
-                    keys.join(", "),
-                    suggest(written, keys.iter().copied())
+                _ if name == "source" && !keys.contains(&written) => Err(advise(
+                    format!(
+                        "a member can set only {}, and the rest comes from the template",
+                        keys.join(", ")
+                    ),
+                    ask_if_meant(written, keys.iter().copied()),
                 )),
-                DeValue::String(text) if name == "labels" && has_reference(text) => {
-                    Err("a label is plain text; for a secret, write \"file:FOLDER/{member}\" in \
-                         the template"
-                        .to_owned())
-                }
+                DeValue::String(text) if name == "labels" && has_reference(text) => Err(advise(
+                    "a label is plain text",
+                    "for a secret, write \"file:FOLDER/{member}\" in the template",
+                )),
                 DeValue::String(text) => Ok(text.to_string()),
                 DeValue::Integer(number) => Ok(number.to_string()),
                 DeValue::Boolean(is_on) => Ok(is_on.to_string()),
-                other => Err(format!("found {}; write a string in quotes", describe_type(other))),
+                other => Err(advise(
+                    format!("found {}", describe_type(other)),
+                    "write a string in quotes",
+                )),
             };
             let key = format!("{name}.{written}");
             let place = file.place_of(value);
             if let Err(text) = text.and_then(|text| self.add(&key, &text, Some(place))) {
-                file.report(place, &key, &text);
+                file.report(place, &key, text);
             }
         }
     }
@@ -199,18 +206,18 @@ impl Member {
         member.finish(problems)
     }
 
-    fn add(&mut self, key: &str, text: &str, place: Option<Place>) -> Result<(), String> {
+    fn add(&mut self, key: &str, text: &str, place: Option<Place>) -> Result<(), Notice> {
         // Values are trimmed, because `CHAR(n)` pads them with spaces. Only a password's spaces may
         // be meant.
         let text = if key == "source.password" { text } else { text.trim() };
         if let Some(label) = key.strip_prefix("labels.") {
             check_name("label", label)?;
             if text.contains(char::is_control) {
-                return Err("has a line break or another control character; remove it".to_owned());
+                return Err(advise("has a line break or another control character", "remove it"));
             }
         }
         if self.find(key).is_some() {
-            return Err("is given twice; remove one of them".to_owned());
+            return Err(advise("is given twice", "remove one of them"));
         }
         self.values.push(MemberValue { key: key.into(), text: text.into(), place });
         Ok(())
@@ -218,10 +225,11 @@ impl Member {
 
     fn finish(mut self, mut problems: Vec<Problem>) -> Result<Self, Problems> {
         let sizes = self.values.iter().map(|value| value.key.len() + value.text.expose().len());
-        let too_large = (sizes.sum::<usize>() > MAX_BYTES)
-            .then(|| format!("the values have more than {MAX_BYTES} bytes; remove unused labels"));
+        let too_large = (sizes.sum::<usize>() > MAX_BYTES).then(|| {
+            advise(format!("the values have more than {MAX_BYTES} bytes"), "remove unused labels")
+        });
         let texts = check_name("member", &self.name).err().into_iter().chain(too_large);
-        problems.extend(texts.map(|text| Problem { place: None, key: String::new(), text }));
+        problems.extend(texts.map(Problem::of_file));
         self.values.sort_by(|one, other| one.key.cmp(&other.key));
         self.values.shrink_to_fit();
         Problems::check(self.origin(), problems).map(|()| self)
@@ -230,13 +238,14 @@ impl Member {
 
 /// Checks the name of a route, member or label. The error does not show the name, because a query
 /// with mixed-up columns may return a secret as the name.
-pub(crate) fn check_name(noun: &str, name: &str) -> Result<(), String> {
+pub(crate) fn check_name(noun: &str, name: &str) -> Result<(), Notice> {
     let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
     if is_plain && (1..=MAX_NAME_BYTES).contains(&name.len()) {
         return Ok(());
     }
-    Err(format!(
-        "the {noun}'s name is invalid; use 1 to {MAX_NAME_BYTES} of a-z, A-Z, 0-9, - and _"
+    Err(advise(
+        format!("the {noun}'s name is invalid"),
+        format!("use 1 to {MAX_NAME_BYTES} of a-z, A-Z, 0-9, - and _"),
     ))
 }
 
@@ -249,9 +258,16 @@ pub fn summarize_problems(problems: &Problems) -> Notice {
         let place = place.map(|place| format!(":{}:{}", place.line, place.column));
         let key = if key.is_empty() { String::new() } else { format!(": {key}") };
         let at = format!("{}{}{key}", file.display(), place.unwrap_or_default());
-        let line = format!("{}: {text}", problem.find_variable(file).unwrap_or(at));
-        line.replace(char::is_control, "?")
+        let line =
+            text.clone().prefixed(&format!("{}: ", problem.find_variable(file).unwrap_or(at)));
+        let clean = |text: &str| text.replace(char::is_control, "?");
+        advise(clean(line.problem()), clean(line.remedy().unwrap_or_default()))
     };
-    let lines: Vec<_> = problems.list().iter().take(MAX_SHOWN).map(describe).collect();
-    FLEET_MEMBER.notice(lines.join(". "))
+    let mut lines: Vec<_> = problems.list().iter().take(MAX_SHOWN).map(describe).collect();
+    // The last problem's remedy ends the line. The others keep theirs in their own sentences.
+    let last = lines.pop().unwrap_or_else(|| Notice::new(None, ""));
+    let mut summary =
+        last.prefixed(&String::from_iter(lines.iter().map(|line| format!("{line}. "))));
+    summary.code = Some(FLEET_MEMBER);
+    summary
 }

@@ -14,7 +14,7 @@ use anyhow::{Context, bail};
 use postrider_adapter::MemberRows;
 use postrider_adapter::fleet_codes::{FLEET_LIST, FLEET_SAME_DATABASE};
 use postrider_core::{Error, Notice, Result};
-use postrider_settings::{Lookup, Problem, Problems, Reader, suggest};
+use postrider_settings::{Problem, Problems, suggest};
 use tokio::sync::Mutex;
 
 use super::entries::{Entries, read_folder, read_rows};
@@ -242,7 +242,7 @@ impl MemberList {
                 let member = self.members.remove(name);
                 self.contested.extend(member.map(|member| (name.clone(), (member, *outbox))));
                 self.outboxes.remove(name);
-                self.refused.insert(name.clone(), FLEET_SAME_DATABASE.notice(text));
+                self.refused.insert(name.clone(), text);
             }
         }
     }
@@ -250,15 +250,15 @@ impl MemberList {
 
 /// Hashes the problems without their file and their locations.
 fn hash_mistakes(problems: &Problems) -> u64 {
-    let mistakes = Vec::from_iter(problems.list().iter().map(|one| (&one.key, &one.text)));
+    let mistakes = Vec::from_iter(problems.list().iter().map(|one| (&one.key, &*one.text)));
     BuildHasherDefault::<DefaultHasher>::default().hash_one(mistakes)
 }
 
-fn describe_duplicate(name: &str, other: &str) -> String {
-    format!(
-        "{name} has the same outbox as the member {other}; give each its own database, or remove \
-         one of them"
-    )
+fn describe_duplicate(name: &str, other: &str) -> Notice {
+    let problem = format!("{name} has the same outbox as the member {other}");
+    FLEET_SAME_DATABASE
+        .notice(problem)
+        .with_remedy("give each its own database, or remove one of them")
 }
 
 impl FleetTemplate {
@@ -285,11 +285,8 @@ impl FleetTemplate {
             entries.into_values().flatten().find(|other| fleet.identify(other) == Some(outbox))
         });
         if let Some(other) = search.await? {
-            let text = describe_duplicate(name, other.name());
-            let problem = Problem { place: None, key: String::new(), text };
-            let mut reader = Reader::new("", member.origin(), Lookup::Leave);
-            reader.report_coded(problem, Some(FLEET_SAME_DATABASE));
-            reader.check()?;
+            let problem = Problem::of_file(describe_duplicate(name, other.name()));
+            return Err(Problems::new(member.origin(), vec![problem]).into());
         }
         Ok(config)
     }

@@ -8,7 +8,6 @@ mod clients;
 #[cfg(test)]
 mod declarations;
 mod deployment;
-mod differences;
 mod effective;
 mod entries;
 mod environment;
@@ -30,7 +29,6 @@ mod template;
 #[cfg(test)]
 mod tests;
 mod typed;
-pub mod upgrade;
 mod url_guard;
 mod weak;
 
@@ -98,7 +96,7 @@ pub fn from_source_path(kinds: Kinds, kind: &str, path: &str) -> Result<Config, 
     let config = from_text(kinds, &text, name, Requirement::Source);
     // The text is generated, so its line numbers and keys would mislead the user.
     config.map_err(|problems| {
-        let plain = |one: &Problem| Problem { place: None, key: String::new(), ..one.clone() };
+        let plain = |one: &Problem| Problem::of_file(one.text.clone());
         Problems::new(name, problems.list().iter().map(plain).collect())
     })
 }

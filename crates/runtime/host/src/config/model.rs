@@ -11,10 +11,10 @@ use std::time::Duration;
 use axum::http::Uri;
 use postrider_adapter::{Kinds, OpenSource, Opening, SinkAdapter, SourceAdapter};
 use postrider_core::{ConsumerName, Error, GroupName, Notice, SchemaOnOpen, Sink};
-use postrider_relay::{SinkOptions, SinkRules, SystemClock};
+use postrider_relay::{SinkOptions, SystemClock};
 use postrider_settings::units::{format_duration, to_millis};
 use postrider_settings::{
-    Lookup, Problem, Problems, Reader, Section, Settings, SinkContext, Value,
+    Problem, Problems, Reader, Section, Settings, SinkContext, Value, advise,
 };
 use postrider_transport::check_plain_text;
 
@@ -58,8 +58,6 @@ pub struct Config {
     /// The numbers of the file's lines at which a value with `env:`, `file:` or `${NAME}` starts.
     /// Such a value may be a secret, so it is hidden from output.
     pub references: BTreeSet<usize>,
-    /// A warning for each renamed setting that the file gives under its former name.
-    pub former_keys: Vec<Notice>,
     /// A notice for each setting that is allowed but insecure or probably a mistake, such as a
     /// password in the file. [`list_weak_settings`](Self::list_weak_settings) adds the notices of
     /// the source's adapter.
@@ -150,8 +148,6 @@ fn fold_server(server: &str) -> BTreeSet<String> {
 pub struct SinkConfig {
     /// The relay's options for the sink.
     pub options: SinkOptions,
-    /// The sink's filter and rate limit.
-    pub rules: SinkRules,
     /// The sink's kind and its settings.
     pub chosen: AdapterSection<dyn SinkAdapter>,
 }
@@ -173,7 +169,7 @@ impl SinkConfig {
 
     /// Turns an error of the sink's settings into a problem at the right line of the file.
     pub fn locate(&self, error: &Error) -> Problem {
-        self.chosen.section.locate(&self.chosen.adapter.keys(), error)
+        self.chosen.section.locate(error)
     }
 
     fn make_context(&self) -> SinkContext {
@@ -245,19 +241,12 @@ impl Config {
         of_source.map(|notice| notice.prefixed(&prefix)).chain(self.weak.clone()).collect()
     }
 
-    /// Logs a warning for each renamed setting that the file gives under its former name.
-    pub fn log_former_keys(&self) {
-        for text in &self.former_keys {
-            tracing::warn!(event = "config_former_key", "{text}");
-        }
-    }
-
     /// Builds every sink without connecting.
     ///
     /// # Errors
     /// All problems of all sinks.
     pub fn build_sinks(&self) -> Result<Vec<OpenSink>, Problems> {
-        let mut problems = Reader::new("", &self.file, Lookup::Leave);
+        let mut problems = Vec::new();
         let mut sinks = Vec::new();
         for config in &self.sinks {
             let AdapterSection { kind, adapter, section, .. } = &config.chosen;
@@ -271,21 +260,15 @@ impl Config {
             };
             match built {
                 Ok(sink) => sinks.push((config.options.clone(), sink)),
-                Err(error) => problems.report_coded(config.locate(&error), error.code()),
+                Err(error) => problems.push(config.locate(&error)),
             }
         }
-        problems.check().map(|()| sinks)
+        Problems::check(&self.file, problems).map(|()| sinks)
     }
 
-    /// Returns the filter and the rate limit of the sink with this name.
-    pub(crate) fn find_rules(&self, name: &ConsumerName) -> Option<&SinkRules> {
-        self.sinks.iter().find(|sink| sink.options.name == *name).map(|sink| &sink.rules)
-    }
-
-    pub(crate) fn add_rules(&self, sink: &OpenSink) -> (SinkOptions, SinkRules, Arc<dyn Sink>) {
-        let (options, sink) = sink.clone();
-        let rules = self.find_rules(&options.name).cloned().unwrap_or_default();
-        (options, rules, sink)
+    /// Returns the options of the sink with this name.
+    pub(crate) fn find_options(&self, name: &ConsumerName) -> Option<&SinkOptions> {
+        self.sinks.iter().map(|sink| &sink.options).find(|options| options.name == *name)
     }
 
     /// Lets the source's adapter check its settings, unless an `env:` or `file:` value was not
@@ -296,9 +279,7 @@ impl Config {
             return;
         }
         let Err(error) = adapter.check(section) else { return };
-        let in_entry = nested.iter().find_map(|entry| locate_in_entry(section, entry, &error));
-        let problem = in_entry.unwrap_or_else(|| section.locate(&adapter.keys(), &error));
-        reader.report_coded(problem, error.code());
+        reader.problems.push(section.locate_among(nested, &error));
     }
 
     /// Refuses `what`, such as a command, if the source keeps no events.
@@ -317,9 +298,9 @@ impl Config {
     pub(super) fn check_serve(&self) -> Option<Problem> {
         let ServeSettings { feed, sections, .. } = self.serve.as_ref()?;
         let keeps_cursors = feed.readers.iter().any(|reader| reader.keep_cursor);
-        let text = self.source.adapter.check_serve(&self.source.section, keeps_cursors).err()?;
+        let error = self.source.adapter.check_serve(&self.source.section, keeps_cursors).err()?;
         let Section { place, name, .. } = &sections[0];
-        Some(Problem { place: *place, key: name.clone(), text: text.to_owned() })
+        Some(Problem { place: *place, key: name.clone(), text: error.to_notice() })
     }
 
     /// Returns whether a sink or a reader of the feed has this consumer name.
@@ -334,10 +315,13 @@ impl Config {
 
     /// Finds the sinks that would share their checkpoints with a reader of the feed.
     pub(crate) fn check_consumer_names(&self) -> Vec<Problem> {
-        let text = "a reader of [serve] keeps its cursor under this name, so each would skip the \
-                    other's events; rename the reader";
+        let text = advise(
+            "a reader of [serve] keeps its cursor under this name, so each would skip the other's \
+             events",
+            "rename the reader",
+        );
         let shared = self.sinks.iter().filter(|sink| self.has_reader(&sink.options.name));
-        shared.map(|sink| sink.chosen.section.refuse("name", text)).collect()
+        shared.map(|sink| sink.chosen.section.refuse("name", text.clone())).collect()
     }
 
     /// Finds the sinks that can't be fed from this source, or can't run beside an earlier sink.
@@ -347,40 +331,32 @@ impl Config {
         for (index, SinkConfig { options, chosen, .. }) in self.sinks.iter().enumerate() {
             let AdapterSection { kind, adapter, section, .. } = chosen;
             let from = section.place_of("from").map(|_| &options.from);
-            if let Err(text) = self.source.adapter.check_start(from) {
-                problems.push(section.refuse("from", text));
+            if let Err(error) = self.source.adapter.check_start(from) {
+                problems.push(section.refuse("from", error.to_notice()));
             }
             if section.place_of("registry_url").is_some()
                 && let Some(envelope) = self.source.section.find::<String>("envelope")
                 && ["debezium", "flat"].contains(&envelope.as_str())
             {
-                let text = format!(
-                    "with envelope = {envelope:?}, keys would stay JSON, which the registry's \
-                     clients cannot read; set envelope = \"{envelope}_schemas\" in [source]"
+                let text = advise(
+                    format!(
+                        "with envelope = {envelope:?}, keys would stay JSON, which the registry's \
+                         clients cannot read"
+                    ),
+                    format!("set envelope = \"{envelope}_schemas\" in [source]"),
                 );
-                problems.push(section.refuse("registry_url", &text));
+                problems.push(section.refuse("registry_url", text));
             }
             let beside = self.sinks[..index]
                 .iter()
                 .filter(|other| other.chosen.kind == *kind)
                 .try_for_each(|other| adapter.check_beside(section, &other.chosen.section));
             for result in [adapter.check_partitions(partitions), beside] {
-                problems.extend(result.err().map(|error| section.locate(&adapter.keys(), &error)));
+                problems.extend(result.err().map(|error| section.locate(&error)));
             }
         }
         problems
     }
-}
-
-/// Returns the error as a problem at its line in `entry`, a nested table such as a
-/// `[[source.table]]`. Returns `None` if the error concerns something else.
-///
-/// `Error::key` cannot hold a nested table's index. So [`SourceAdapter::check`] must start such an
-/// error with the setting's path, as in `table[2].name: `, and this function parses only that path.
-fn locate_in_entry(section: &Section, entry: &Section, error: &Error) -> Option<Problem> {
-    let message = format!("{}.{}", section.name, error.chain());
-    let (key, text) = message.strip_prefix(&format!("{}.", entry.name))?.split_once(": ")?;
-    Some(entry.refuse(key, text))
 }
 
 /// The sections that the parser could read.
@@ -406,17 +382,16 @@ pub(super) fn build(
     let [relay_section, admin, log_section, trace] = &parts.fixed;
     let relay = read_relay(reader, relay_section);
     let group = accept(reader, relay_section, "group", GroupName::new(relay.group.as_str()));
-    let locate = |error: &Error| admin.locate(&ListenConfig::keys(), error);
-    let admin = AdminConfig::new(ListenConfig::read(admin));
-    let admin = admin.map_err(|error| reader.report_coded(locate(&error), error.code()));
+    let admin = AdminConfig::new(ListenConfig::read(admin))
+        .map_err(|error| reader.problems.push(admin.locate(&error)));
     let mut log = LogConfig::read(log_section);
     log.level = normalize_level(&log.level);
     accept(reader, log_section, "level", check_level(&log.level));
     let trace = read_trace(reader, trace);
     let mut sinks = Vec::new();
     for chosen in parts.sinks {
-        if let Some((options, rules)) = read_sink(reader, &chosen, &sinks) {
-            sinks.push(SinkConfig { options, rules, chosen });
+        if let Some(options) = read_sink(reader, &chosen, &sinks) {
+            sinks.push(SinkConfig { options, chosen });
         }
     }
     let serve = ServeSettings::new(parts.serve, relay.retention, reader);
@@ -433,7 +408,6 @@ pub(super) fn build(
         fixed: parts.fixed,
         serve,
         references: BTreeSet::new(),
-        former_keys: Vec::new(),
         weak: parts.weak,
         origin: Origin::File,
         shares_clients: false,
@@ -461,14 +435,14 @@ fn accept<T>(
     reader: &mut Reader<'_>,
     section: &Section,
     key: &str,
-    result: Result<T, impl ToString>,
+    result: Result<T, Error>,
 ) -> Option<T> {
-    result.map_err(|error| reader.problems.push(section.refuse(key, &error.to_string()))).ok()
+    result.map_err(|error| reader.problems.push(section.refuse(key, error.to_notice()))).ok()
 }
 
 /// Reports that two settings conflict, at the line of `key`, or of `other` if the file does not
 /// set `key`.
-fn refuse_pair(reader: &mut Reader<'_>, section: &Section, [key, other]: [&str; 2], text: &str) {
+fn refuse_pair(reader: &mut Reader<'_>, section: &Section, [key, other]: [&str; 2], text: Notice) {
     if section.unresolved.iter().any(|name| [key, other].contains(name)) {
         return;
     }
@@ -506,7 +480,7 @@ fn read_relay(reader: &mut Reader<'_>, section: &Section) -> RelayConfig {
             format_duration(relay.checkpoint_every),
             format_duration(relay.lease_ttl)
         );
-        refuse_pair(reader, section, ["checkpoint_every", "lease_ttl"], &text);
+        refuse_pair(reader, section, ["checkpoint_every", "lease_ttl"], text.into());
     }
     relay
 }
@@ -521,7 +495,7 @@ fn read_trace(reader: &mut Reader<'_>, section: &Section) -> TraceConfig {
         if let Some(url) = url
             && let Err(error) = check_collector(key, url, trace.allow_plain)
         {
-            reader.report_coded(section.locate(&TraceConfig::keys(), &error), error.code());
+            reader.problems.push(section.locate(&error));
         }
     }
     trace
@@ -531,27 +505,32 @@ fn read_sink(
     reader: &mut Reader<'_>,
     chosen: &AdapterSection<dyn SinkAdapter>,
     earlier: &[SinkConfig],
-) -> Option<(SinkOptions, SinkRules)> {
+) -> Option<SinkOptions> {
     let section = &chosen.section;
     let delivery = DeliveryConfig::read(section);
     check_delays(reader, section, &delivery);
     check_timeout(reader, section, delivery.publish_timeout);
-    let rules = read_rules(delivery.rules, section, &mut reader.problems);
+    let (filter, rate) = read_rules(delivery.rules, section, &mut reader.problems);
     let from = accept(reader, section, "from", parse_start(&delivery.from));
     let name = delivery.name.as_deref().unwrap_or(chosen.kind);
     let is_known = |section: &Section| !section.unresolved.contains(&"name");
     let mut known = earlier.iter().filter(|one| is_known(section) && is_known(&one.chosen.section));
     if let Some(other) = known.find(|other| other.options.name.as_str() == name) {
         let other = &other.chosen.section;
-        let text = format!(
-            "{name:?} is also the name of {} (line {}); give the new sink a unique name, and \
-             keep the other's, because its checkpoints belong to it; to change that name too, \
-             first run postrider consumers rename {} NEW_NAME",
-            other.name,
-            other.place.map_or(1, |place| place.line),
-            quote_word(name)
+        let text = advise(
+            format!(
+                "{name:?} is also the name of {} (line {})",
+                other.name,
+                other.place.map_or(1, |place| place.line)
+            ),
+            format!(
+                "give the new sink a unique name, and keep the other's, because its checkpoints \
+                 belong to it; to change that name too, first run postrider consumers rename {} \
+                 NEW_NAME",
+                quote_word(name)
+            ),
         );
-        reader.problems.push(section.refuse("name", &text));
+        reader.problems.push(section.refuse("name", text));
     }
     let mut options = SinkOptions::new(accept(reader, section, "name", ConsumerName::new(name))?);
     options.from = from?;
@@ -561,7 +540,9 @@ fn read_sink(
     options.retry.on_failure = delivery.on_failure;
     options.publish_timeout = delivery.publish_timeout;
     options.budget_bytes = delivery.budget;
-    Some((options, rules))
+    options.filter = filter;
+    options.rate = rate;
+    Some(options)
 }
 
 /// Checks the sink's `timeout`. A publish keeps sending for a third of `publish_timeout`, which
@@ -570,24 +551,31 @@ fn check_timeout(reader: &mut Reader<'_>, section: &Section, publish_timeout: Du
     let most = publish_timeout * 2 / 3;
     let timeout = section.find::<Duration>("timeout");
     let Some(timeout) = timeout.filter(|timeout| *timeout > most) else { return };
-    let text = format!(
-        "{} is too close to publish_timeout ({}), which can cause duplicates; lower `timeout` \
-         to \"{}\" or less, or set publish_timeout = \"{}\"",
-        format_duration(timeout),
-        format_duration(publish_timeout),
-        format_duration(most),
-        format_duration(Duration::from_millis((to_millis(timeout) * 3).div_ceil(2))),
+    let text = advise(
+        format!(
+            "{} is too close to publish_timeout ({}), which can cause duplicates",
+            format_duration(timeout),
+            format_duration(publish_timeout)
+        ),
+        format!(
+            "lower `timeout` to \"{}\" or less, or set publish_timeout = \"{}\"",
+            format_duration(most),
+            format_duration(Duration::from_millis((to_millis(timeout) * 3).div_ceil(2)))
+        ),
     );
-    refuse_pair(reader, section, ["timeout", "publish_timeout"], &text);
+    refuse_pair(reader, section, ["timeout", "publish_timeout"], text);
 }
 
 fn check_delays(reader: &mut Reader<'_>, section: &Section, delivery: &DeliveryConfig) {
     if delivery.base_delay > delivery.max_delay {
-        let text = format!(
-            "{} is longer than max_delay ({}); shorten it or raise max_delay",
-            format_duration(delivery.base_delay),
-            format_duration(delivery.max_delay)
+        let text = advise(
+            format!(
+                "{} is longer than max_delay ({})",
+                format_duration(delivery.base_delay),
+                format_duration(delivery.max_delay)
+            ),
+            "shorten it or raise max_delay",
         );
-        refuse_pair(reader, section, ["base_delay", "max_delay"], &text);
+        refuse_pair(reader, section, ["base_delay", "max_delay"], text);
     }
 }

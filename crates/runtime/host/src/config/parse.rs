@@ -5,10 +5,10 @@
 use std::path::Path;
 
 use postrider_adapter::{Adapter, Kind, Kinds, SinkAdapter, SourceAdapter};
-use postrider_core::{Notice, codes};
+use postrider_core::Notice;
 use postrider_serve::ReaderConfig;
 use postrider_settings::{
-    Key, Lookup, Place, Problem, Problems, Reader, Section, Settings, Shape, describe_type,
+    Key, Lookup, Place, Problem, Problems, Reader, Section, Settings, Shape, advise, describe_type,
     find_choice, has_reference, nearest, suggest,
 };
 use toml::de::{DeTable, DeValue};
@@ -19,8 +19,9 @@ use super::model::{self, AdapterSection, Config, ParsedSections};
 use super::sections::{DeliveryConfig, KIND, list_fixed_sections};
 use super::{serve, weak};
 
-pub(super) const NO_FEED: &str =
-    "a fleet serves no feed over HTTP; use a file of its own for that database";
+pub(super) fn describe_no_feed() -> Notice {
+    advise("a fleet serves no feed over HTTP", "use a file of its own for that database")
+}
 
 /// What a command needs of the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,8 +82,8 @@ impl<'a> Input<'a> {
         Reader::new(self.text, self.file, self.lookup)
     }
 
-    pub(super) fn refuse(self, place: Place, key: &str, text: &str) -> Problems {
-        let problem = Problem { place: Some(place), key: key.to_owned(), text: text.to_owned() };
+    pub(super) fn refuse(self, place: Place, key: &str, text: Notice) -> Problems {
+        let problem = Problem { place: Some(place), key: key.to_owned(), text };
         Problems::new(self.file, vec![problem])
     }
 
@@ -112,9 +113,6 @@ impl<'a> Input<'a> {
         // mistake a refused value for a missing one.
         let mut config = config.expect("a part is only missing after a problem was reported");
         config.references = references.into_iter().collect();
-        let former_keys = reader.describe_former_keys().into_iter();
-        config.former_keys =
-            former_keys.map(|text| codes::CONFIG_FORMER_KEY.notice(text)).collect();
         if !matches!(role, Role::Template) {
             config.check_source(&mut reader);
         }
@@ -130,10 +128,13 @@ impl<'a> Input<'a> {
         if self.requirement == Requirement::Serve && config.serve.is_none() {
             let [name, header] = role.name_section("serve");
             let text = match role {
-                Role::Template => NO_FEED,
-                _ => &format!(
-                    "is missing; add [[{header}.reader]] with `name` and `token`, or [{header}] \
-                     with open = true"
+                Role::Template => describe_no_feed(),
+                _ => advise(
+                    "is missing",
+                    format!(
+                        "add [[{header}.reader]] with `name` and `token`, or [{header}] with open \
+                         = true"
+                    ),
                 ),
             };
             reader.report(role.place(), &name, text);
@@ -141,12 +142,14 @@ impl<'a> Input<'a> {
         if self.requirement == Requirement::SourceAndSinks {
             if config.sinks.is_empty() && config.serve.is_none() {
                 let [key, header] = role.name_section("sink");
-                let problem = Problem { place: Some(role.place()), key, text: String::new() };
+                let problem =
+                    Problem { place: Some(role.place()), key, text: String::new().into() };
                 let remedy = match problem.find_variable(self.file) {
                     Some(variable) => format!("set {variable}__KIND"),
                     None => format!("add [[{header}]] with `kind`"),
                 };
-                let text = format!("is missing; {remedy}, so that events have somewhere to go");
+                let text =
+                    advise("is missing", format!("{remedy}, so that events have somewhere to go"));
                 reader.problems.push(Problem { text, ..problem });
             }
             reader.problems.extend(config.check_sinks());
@@ -163,7 +166,7 @@ pub(super) fn collect_problems<T>(
     if let Err(problems) = &result {
         for problem in problems.list() {
             if !reader.problems.contains(problem) {
-                reader.report_coded(problem.clone(), Some(problems.find_code(problem)));
+                reader.problems.push(problem.clone());
             }
         }
     }
@@ -200,24 +203,28 @@ pub(super) fn find_kind<A: ?Sized>(
     let find = |given: &str| kinds.iter().find(|kind| find_choice(given, [kind.name]).is_some());
     let value = table.get(KIND);
     let text = match value.map(|value| value.get_ref()) {
-        None => format!("is missing; set kind = {names}"),
+        None => advise("is missing", format!("set kind = {names}")),
         Some(DeValue::String(given)) => match find(given) {
             Some(&Kind { name, adapter: Some(adapter), .. }) => return Some((name, adapter)),
-            Some(Kind { feature, .. }) => {
-                format!("{given} is not in this build; build with --features {feature}")
-            }
-            None if has_reference(given) => {
-                format!("can't be a reference, because it decides which keys exist; write {names}")
-            }
+            Some(Kind { feature, .. }) => advise(
+                format!("{given} is not in this build"),
+                format!("build with --features {feature}"),
+            ),
+            None if has_reference(given) => advise(
+                "can't be a reference, because it decides which keys exist",
+                format!("write {names}"),
+            ),
             None => {
                 let hint = suggest_kind(given, &built);
-                format!("{given:?} is unknown; this build has {names}{hint}")
+                advise(format!("{given:?} is unknown"), format!("this build has {names}{hint}"))
             }
         },
-        Some(other) => format!("found {}; expected {names}", describe_type(other)),
+        Some(other) => {
+            advise(format!("found {}", describe_type(other)), format!("expected {names}"))
+        }
     };
     let place = value.map_or(place, |value| reader.place_of(value));
-    reader.report(place, &format!("{name}.{KIND}"), &text);
+    reader.report(place, &format!("{name}.{KIND}"), text);
     None
 }
 
@@ -250,8 +257,8 @@ impl<'a> Document<'a> {
         if let DeValue::Table(table) = value {
             return Some(table);
         }
-        let text = format!("found {}; expected {header}", describe_type(&value));
-        self.reader.report(place, name, &text);
+        let text = advise(format!("found {}", describe_type(&value)), format!("expected {header}"));
+        self.reader.report(place, name, text);
         None
     }
 
@@ -290,8 +297,8 @@ impl<'a> Document<'a> {
     fn read_source(&mut self) -> Option<AdapterSection<dyn SourceAdapter>> {
         let [name, header] = self.role.name_section("source");
         let Some((place, value)) = self.take("source") else {
-            let text = format!("is missing; add [{header}] with `kind` and `url`");
-            self.reader.report(self.role.place(), &name, &text);
+            let text = advise("is missing", format!("add [{header}] with `kind` and `url`"));
+            self.reader.report(self.role.place(), &name, text);
             return None;
         };
         let table = self.expect_table(&name, place, value, &format!("[{header}] once"))?;
@@ -321,8 +328,9 @@ impl<'a> Document<'a> {
         let [name, header] = self.role.name_section("sink");
         let header = format!("[[{header}]]");
         let DeValue::Array(list) = value else {
-            let text = format!("must be a list of tables; write {header} with double brackets");
-            self.reader.report(place, &name, &text);
+            let text =
+                advise("must be a list of tables", format!("write {header} with double brackets"));
+            self.reader.report(place, &name, text);
             return Vec::new();
         };
         let sinks = list.into_iter().enumerate().filter_map(|(index, item)| {
@@ -347,8 +355,8 @@ impl<'a> Document<'a> {
         let place = self.reader.place_of(&readers);
         let header = format!("[[{header}.reader]]");
         let DeValue::Array(list) = readers.into_inner() else {
-            let text = format!("must be a list of tables; write {header}");
-            self.reader.report(place, &format!("{name}.reader"), &text);
+            let text = advise("must be a list of tables", format!("write {header}"));
+            self.reader.report(place, &format!("{name}.reader"), text);
             return sections;
         };
         for (index, item) in list.into_iter().enumerate() {
@@ -398,8 +406,7 @@ impl<'a> Document<'a> {
         let mut open = Vec::new();
         for key in &keys {
             let full = format!("{name}.{}", key.name);
-            let written = key.was.filter(|was| table.contains_key(*was)).unwrap_or(key.name);
-            let is_open = match table.get_mut(written) {
+            let is_open = match table.get_mut(key.name) {
                 _ if member.is_some_and(|member| member.find(&full).is_some()) => true,
                 None => {
                     let may_come = name == "source" && SOURCE_KEYS.contains(&key.name);
@@ -409,14 +416,14 @@ impl<'a> Document<'a> {
                     Ok(()) => member.is_none() && filler.varying.contains(&key.name),
                     Err(cause) => {
                         let place = Some(self.reader.place_of(value));
-                        let locate = |text: &str| Problem { place, key: full, text: text.into() };
+                        let locate = |text| Problem { place, key: full, text };
                         self.reader.problems.push(cause.into_problem(locate));
                         true
                     }
                 },
             };
             if is_open {
-                table.remove(written);
+                table.remove(key.name);
                 open.push(key.name);
             }
         }
@@ -469,7 +476,7 @@ impl<'a> Document<'a> {
                 ),
             };
             let place = self.reader.place_of(key);
-            self.reader.report(place, key.get_ref(), &format!("unknown section; {hint}"));
+            self.reader.report(place, key.get_ref(), advise("unknown section", hint));
         }
     }
 }

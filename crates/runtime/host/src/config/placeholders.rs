@@ -80,7 +80,7 @@ pub(super) fn escape(key: &Key, before: &str, value: &str, after: &str) -> Optio
             before.replace("\\\\", "").replace("\\\"", "").matches('"').count() % 2 == 1;
         return is_in_string.then(|| json[1..json.len() - 1].replace('{', "{{").replace('}', "}}"));
     }
-    if key.has_templates() {
+    if key.has_templates {
         return Some(value.replace('{', "{{").replace('}', "}}"));
     }
     let is_opaque = matches!(key.shape, Shape::Secret | Shape::Secrets) || key.name == "brokers";
@@ -151,7 +151,8 @@ mod tests {
                 required: false,
                 default: None,
                 range: 0..=0,
-                was: None,
+                is_comma_separated: false,
+                has_templates: false,
             };
             let (before, after) = text.split_once('§').expect("a place");
             assert_eq!(escape(&key, before, value, after).as_deref(), expected, "{text} {value}");

@@ -3,9 +3,10 @@
 //! Invariant: a list of patterns that can only be a mistake, such as an empty `include_topics`, is
 //! refused, because a filter drops events silently.
 
-use postrider_core::EventField;
-use postrider_relay::{RateLimit, SinkRules};
-use postrider_settings::{Problem, Section, Settings};
+use postrider_core::{EventField, EventFilter, Notice};
+use postrider_relay::RateLimit;
+use postrider_serve::ForeignSyntax;
+use postrider_settings::{Problem, Section, Settings, advise};
 
 /// Which events a sink gets, and how fast.
 #[derive(Settings)]
@@ -52,9 +53,9 @@ pub(super) fn read_rules(
     config: RulesConfig,
     section: &Section,
     problems: &mut Vec<Problem>,
-) -> SinkRules {
-    let mut refuse = |key: &str, text: &str| problems.push(section.refuse(key, text));
-    let mut rules = SinkRules::default();
+) -> (EventFilter, Option<RateLimit>) {
+    let mut refuse = |key: &str, text: Notice| problems.push(section.refuse(key, text));
+    let mut filter = EventFilter::default();
     for (field, name, included, excluded) in [
         (EventField::Topic, "topics", config.include_topics, config.exclude_topics),
         (EventField::Type, "types", config.include_types, config.exclude_types),
@@ -63,37 +64,36 @@ pub(super) fn read_rules(
         for (verb, items) in [("include", included.as_ref()), ("exclude", Some(&excluded))] {
             let patterns = items.into_iter().flatten().map(String::as_str);
             if let Some(text) = find_foreign_syntax(patterns, field == EventField::Key) {
-                refuse(&format!("{verb}_{name}"), &text);
+                refuse(&format!("{verb}_{name}"), text);
             }
         }
         if let Some(included) = included {
             if let Some(text) = find_mistake(name, &included, &excluded) {
-                refuse(&format!("include_{name}"), &text);
+                refuse(&format!("include_{name}"), text);
             }
-            rules.filter = rules.filter.include(field.clone(), included);
+            filter = filter.include(field.clone(), included);
         }
-        rules.filter = rules.filter.exclude(field, excluded);
+        filter = filter.exclude(field, excluded);
     }
     let mut read_headers = |key: &str, items: &[String]| {
         let values = items.iter().map(|item| item.split_once(['=', ':']).unwrap_or_default().1);
         if let Some(text) = find_foreign_syntax(values.map(str::trim), false) {
-            refuse(key, &text);
+            refuse(key, text);
         }
         let headers = EventField::parse_headers(items);
-        headers.inspect_err(|error| refuse(key, &error.chain())).unwrap_or_default()
+        headers.inspect_err(|error| refuse(key, error.to_notice())).unwrap_or_default()
     };
     for (header, patterns) in read_headers("include_headers", &config.include_headers) {
-        rules.filter = rules.filter.include(header, patterns);
+        filter = filter.include(header, patterns);
     }
     for (header, patterns) in read_headers("exclude_headers", &config.exclude_headers) {
-        rules.filter = rules.filter.exclude(header, patterns);
+        filter = filter.exclude(header, patterns);
     }
     let rate = config.max_rate.map(RateLimit::new);
     if config.burst.is_some() && rate.is_none() && !section.unresolved.contains(&"max_rate") {
-        refuse("burst", "has no effect without max_rate; set max_rate, or remove burst");
+        refuse("burst", advise("has no effect without max_rate", "set max_rate, or remove burst"));
     }
-    rules.rate = rate.map(|rate| rate.burst(config.burst.unwrap_or(rate.burst)));
-    rules
+    (filter, rate.map(|rate| rate.burst(config.burst.unwrap_or(rate.burst))))
 }
 
 /// Finds a filter pattern in the syntax of a broker, a shell or a regular expression, such as
@@ -101,19 +101,27 @@ pub(super) fn read_rules(
 fn find_foreign_syntax<'a>(
     patterns: impl Iterator<Item = &'a str>,
     are_keys: bool,
-) -> Option<String> {
+) -> Option<Notice> {
     (1..).zip(patterns).find_map(|(number, pattern)| {
-        let remedy = postrider_serve::find_foreign_syntax(pattern, are_keys)?;
-        Some(format!("item {number}: {remedy}. To match that character itself, write '*' for it"))
+        let ForeignSyntax { problem, remedy, .. } =
+            postrider_serve::find_foreign_syntax(pattern, are_keys)?;
+        let remedy = format!("{remedy}. To match that character itself, write '*' for it");
+        Some(advise(format!("item {number}: {problem}"), remedy))
     })
 }
 
-fn find_mistake(name: &str, included: &[String], excluded: &[String]) -> Option<String> {
+fn find_mistake(name: &str, included: &[String], excluded: &[String]) -> Option<Notice> {
     if included.is_empty() {
-        let text = "is empty, so the sink would get nothing; add a pattern, or remove the setting";
-        return Some(text.to_owned());
+        let text = advise(
+            "is empty, so the sink would get nothing",
+            "add a pattern, or remove the setting",
+        );
+        return Some(text);
     }
     let is_cancelled = |item: &String| excluded.iter().any(|other| other == item || other == "*");
     let number = included.iter().position(is_cancelled)? + 1;
-    Some(format!("exclude_{name} cancels item {number}, as exclusions win; remove one of the two"))
+    Some(advise(
+        format!("exclude_{name} cancels item {number}, as exclusions win"),
+        "remove one of the two",
+    ))
 }

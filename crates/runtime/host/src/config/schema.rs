@@ -115,19 +115,9 @@ fn describe_kinds<A: Adapter + ?Sized>(kinds: &[Kind<A>], shared: &[&Key]) -> Js
 }
 
 fn describe_table(doc: &str, keys: &[&Key], mut required: Vec<&str>) -> Json {
-    // A renamed setting may be given under either name, so the schema requires neither name.
-    required
-        .extend(keys.iter().filter(|key| key.required && key.was.is_none()).map(|key| key.name));
-    let mut properties = Map::new();
-    for key in keys {
-        properties.insert(key.name.to_owned(), describe_key(key));
-        if let Some(former) = key.to_former() {
-            let mut schema = describe_value(&former);
-            schema["description"] = format!("The former name of `{}`.", key.name).into();
-            schema["deprecated"] = true.into();
-            properties.insert(former.name.to_owned(), schema);
-        }
-    }
+    required.extend(keys.iter().filter(|key| key.required).map(|key| key.name));
+    let properties =
+        Map::from_iter(keys.iter().map(|key| (key.name.to_owned(), describe_key(key))));
     json!({
         "type": "object",
         "description": doc,

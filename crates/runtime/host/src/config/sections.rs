@@ -7,9 +7,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use postrider_core::{OnFailure, Secret};
+use postrider_core::{Error, OnFailure, Secret};
 use postrider_settings::units::{DAY, DECADE, GIB, HOUR, MIB, MINUTE, MS};
-use postrider_settings::{Key, Settings, choices, suggest};
+use postrider_settings::{Key, Settings, ask_if_meant, choices};
 use tracing_subscriber::EnvFilter;
 
 use super::rules::RulesConfig;
@@ -204,16 +204,21 @@ pub struct TraceConfig {
 ///
 /// # Errors
 /// A message that says what is wrong and what to write.
-pub fn check_level(text: &str) -> Result<(), String> {
+pub fn check_level(text: &str) -> Result<(), Error> {
     const LEVELS: &[&str] = &["off", "error", "warn", "info", "debug", "trace"];
     let remedy = "use error, warn, info, debug or trace, or directives such as \
          info,postrider_relay=debug";
     for part in text.split(',').map(str::trim).filter(|part| !part.contains(['=', '['])) {
         if !LEVELS.contains(&part.to_ascii_lowercase().as_str()) {
-            let meant = suggest(part, LEVELS.iter().copied());
-            return Err(format!("{part:?} is not a log level{meant}; {remedy}"));
+            let meant = ask_if_meant(part, LEVELS.iter().copied());
+            let remedy = if meant.is_empty() { remedy } else { &format!("{meant}; {remedy}") };
+            return Err(
+                Error::permanent(format!("{part:?} is not a log level")).with_remedy(remedy)
+            );
         }
     }
     let parsed = EnvFilter::builder().parse(text);
-    parsed.map(drop).map_err(|error| format!("{text:?} is not a log level: {error}; {remedy}"))
+    parsed.map(drop).map_err(|error| {
+        Error::permanent(format!("{text:?} is not a log level: {error}")).with_remedy(remedy)
+    })
 }

@@ -77,14 +77,14 @@ impl ServeSettings {
             if section.unresolved.is_empty()
                 && let Err(error) = reader.check(&feed.readers)
             {
-                file.problems.push(section.locate(&ReaderConfig::keys(), &error));
+                file.problems.push(section.locate(&error));
             }
             feed.readers.push(reader);
         }
         let address = listener.check();
         if is_known && file.problems.len() == before {
             for error in [address.clone().err(), feed.check().err()].into_iter().flatten() {
-                file.report_coded(section.locate(&list_keys(), &error), error.code());
+                file.problems.push(section.locate(&error));
             }
         }
         let unknown = SocketAddr::from(([127, 0, 0, 1], 0));
@@ -96,8 +96,10 @@ impl FeedListenConfig {
     /// Checks the listener's settings, and returns its address. An error names the wrong setting.
     fn check(&self) -> Result<SocketAddr> {
         check_listener(&self.hosts, &self.certificate_file, &self.key_file)?;
-        let address =
-            parse_listen(&self.listen).map_err(|text| Error::for_setting("listen", text))?;
+        let address = parse_listen(&self.listen).map_err(|error| {
+            Error::for_setting("listen", error.problem())
+                .with_remedy(error.remedy().unwrap_or_default())
+        })?;
         if self.certificate_file.is_none() {
             check_plain_listener(address, self.allow_plain)?;
         }

@@ -5,7 +5,7 @@
 //! looked up.
 
 use postrider_core::Secret;
-use postrider_settings::{Problem, Problems, Value, has_reference};
+use postrider_settings::{Problem, Problems, Value, advise, has_reference};
 use toml::{Table, Value as Toml};
 
 use super::file::{read_text, refuse_file};
@@ -20,8 +20,8 @@ impl Config {
     /// When the file has changed, or a member's value can't be written in it.
     pub fn read_as_single(&self) -> Result<Table, Problems> {
         let refuse = |problem| Problems::new(&self.file, vec![problem]);
-        let text = "the file changed while the command was starting; run it again";
-        let changed = || refuse_file(&self.file, text);
+        let text = advise("the file changed while the command was starting", "run it again");
+        let changed = || refuse_file(&self.file, text.clone());
         // The TOML parser's error is not shown, because it would quote a line that may hold a
         // secret.
         let text = read_text(&self.file, Requirement::SourceAndSinks)?;
@@ -61,10 +61,11 @@ fn write_varying<A: ?Sized>(
     let Some(table) = table.and_then(Toml::as_table_mut) else { return Ok(()) };
     let values = chosen.section.list_values();
     for (key, value) in values.filter(|(key, _)| chosen.varying.contains(&key.name)) {
-        let text = "this command can't use the member's value, which looks like env:, file: or \
-                    ${NAME}; choose another member";
+        let text = advise(
+            "this command can't use the member's value, which looks like env:, file: or ${NAME}",
+            "choose another member",
+        );
         let value = to_toml(value).ok_or_else(|| chosen.section.refuse(key.name, text))?;
-        table.remove(key.was.unwrap_or(key.name));
         table.insert(key.name.to_owned(), value);
     }
     Ok(())

@@ -10,7 +10,9 @@ use std::sync::atomic::AtomicBool;
 use postrider_adapter::fleet_codes::FLEET_START;
 use postrider_adapter::{Kinds, SourceAdapter, describe_if_public};
 use postrider_core::{Notice, StartFrom, codes};
-use postrider_settings::{Lookup, Problem, Problems, Reader, Section, Settings, has_reference};
+use postrider_settings::{
+    Lookup, Problem, Problems, Reader, Section, Settings, advise, has_reference,
+};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
@@ -19,7 +21,7 @@ use super::filling::Filler;
 use super::fleet_settings::FleetConfig;
 use super::member::{Member, SOURCE_KEYS};
 use super::model::{AdapterSection, Config, Origin};
-use super::parse::{Input, NO_FEED, Requirement, Role, collect_problems};
+use super::parse::{Input, Requirement, Role, collect_problems, describe_no_feed};
 use super::sections::{CONTROL, KIND, PROCESS_SECTIONS};
 use super::url_guard::check_url;
 use super::weak::has_password;
@@ -55,20 +57,26 @@ impl FleetTemplate {
         let mut reader = input.start_reader();
         let place = reader.place_of(&fleet);
         let DeValue::Table(mut table) = fleet.into_inner() else {
-            return Err(input.refuse(place, "fleet", "must be one table; write [fleet] once"));
+            return Err(input.refuse(
+                place,
+                "fleet",
+                advise("must be one table", "write [fleet] once"),
+            ));
         };
         if let Some((key, _)) = rest.remove_entry("serve") {
-            reader.report(reader.place_of(&key), "serve", NO_FEED);
+            reader.report(reader.place_of(&key), "serve", describe_no_feed());
         }
         let control = table.remove(CONTROL);
         let section = reader.read_section("fleet", place, &table, FleetConfig::keys());
         let conflict = match ["folder", "query"].map(|key| table.contains_key(key)) {
             [false, false] => {
-                Some(("folder", "is missing; list the members by `folder` or `query`"))
+                Some(("folder", advise("is missing", "list the members by `folder` or `query`")))
             }
-            [true, true] => Some(("query", "`folder` also lists the members; remove one of them")),
+            [true, true] => {
+                Some(("query", advise("`folder` also lists the members", "remove one of them")))
+            }
             [false, true] if control.is_none() => {
-                Some(("query", "needs a database; add [fleet.control] with its `url`"))
+                Some(("query", advise("needs a database", "add [fleet.control] with its `url`")))
             }
             _ => None,
         };
@@ -78,7 +86,7 @@ impl FleetTemplate {
             && table.contains_key("query")
         {
             let refusal = control.source.adapter.check_member_query().err();
-            reader.problems.extend(refusal.map(|text| section.refuse("query", text)));
+            reader.problems.extend(refusal.map(|error| section.refuse("query", error.to_notice())));
         }
         let template = collect_problems(input.parse_route(rest, Role::Template), &mut reader);
         let secret_labels = template.clone().map(|sample| check_sample(sample, &mut reader));
@@ -113,7 +121,6 @@ impl FleetTemplate {
         config.fixed = fixed.clone();
         config.references.extend(references);
         // The template's own notices are reported once, and not again for each member.
-        config.former_keys.clear();
         config.weak.retain(|notice| {
             !self.template.weak.contains(notice) && notice.code != Some(codes::CONFIG_SECRET)
         });
@@ -166,18 +173,17 @@ impl FleetTemplate {
     /// value that the member sets or should set.
     fn attribute_problems(&self, problems: Problems, member: &Member) -> Problems {
         let source = &self.template.source.section;
-        let mut own = Reader::new("", member.origin(), Lookup::Leave);
+        let mut own = Vec::new();
         for problem in problems.list() {
             let value = member.find(&problem.key);
             let is_missing = problem.place == source.place
                 && source.unresolved.iter().any(|key| problem.key == format!("source.{key}"));
             if value.is_some() || is_missing || problem.key.starts_with("labels.") {
                 let place = value.and_then(|value| value.place);
-                let code = problems.find_code(problem);
-                own.report_coded(Problem { place, ..problem.clone() }, Some(code));
+                own.push(Problem { place, ..problem.clone() });
             }
         }
-        own.check().err().unwrap_or(problems)
+        Problems::check(member.origin(), own).err().unwrap_or(problems)
     }
 
     /// Returns whether the label fills in a secret setting, such as a password or a URL.
@@ -270,8 +276,9 @@ fn parse_control<'a>(
     let config = collect_problems(input.parse_route(table, Role::Control), reader)?;
     let AdapterSection { kind, section, .. } = &config.source;
     if let Some(first) = find_plain_kind(input.kinds, kind).filter(|first| first != kind) {
-        let text = format!("the control database's log is not read; set kind = {first:?}");
-        reader.problems.push(section.refuse(KIND, &text));
+        let text =
+            advise("the control database's log is not read", format!("set kind = {first:?}"));
+        reader.problems.push(section.refuse(KIND, text));
     }
     Some(config)
 }
@@ -281,10 +288,12 @@ fn parse_control<'a>(
 fn describe_start(template: &Config) -> Option<Notice> {
     let sink = template.sinks.iter().find(|sink| sink.options.from == StartFrom::Now)?;
     template.source.adapter.has_outbox().then(|| {
-        FLEET_START.notice(format!(
-            "{}.from: \"now\" is each member's init, or without one its first run; {}",
-            sink.chosen.section.name, FLEET_START.remedy
-        ))
+        FLEET_START
+            .notice(format!(
+                "{}.from: \"now\" is each member's init, or without one its first run",
+                sink.chosen.section.name
+            ))
+            .with_remedy(FLEET_START.remedy)
     })
 }
 
@@ -306,8 +315,9 @@ fn fill_sample(section: &mut Section, problems: &mut Vec<Problem>) -> (bool, BTr
     let is_whole = failed.is_empty() && section.unresolved.is_empty();
     problems.extend(failed);
     if filler.varying.contains(&"name") {
-        problems
-            .push(section.refuse("name", "is the same for all members; remove the placeholder"));
+        problems.push(
+            section.refuse("name", advise("is the same for all members", "remove the placeholder")),
+        );
     }
     (is_whole && !filler.needs_member, filler.secret_labels)
 }

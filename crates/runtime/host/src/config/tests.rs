@@ -15,7 +15,7 @@ relay = { lease_ttl = '9s', retention = '1d' }
 [[route]]
 name = 'a'
 source = { kind = 'sqlite', url = 'a.db' }
-sink = [{ kind = 'jsonl', path = 'a', rotate_seconds = 60 }]
+sink = [{ kind = 'jsonl', path = 'a', rotate_age = '1m' }]
 [[route]]
 name = 'b'
 relay.retention = 'off'
@@ -105,9 +105,6 @@ fn each_route_has_its_own_sections_and_the_shared_ones() {
     }
     assert!(shown["log"].is_object() && shown["route"][0]["log"].is_null());
     assert!(all.list_weak_settings()[0].starts_with("route[1].sink[0].unsigned: "));
-    assert!(all.list_former_keys()[0].contains("p.toml:5:39: route[0].sink[0].rotate_seconds"));
-    let plan = super::upgrade::plan(KINDS, ROUTES, &home.path("p.toml")).expect("valid");
-    assert_eq!(plan.text, ROUTES.replace("rotate_seconds = 60", "rotate_age = \"1m\""));
 }
 
 #[test]

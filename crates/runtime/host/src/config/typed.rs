@@ -5,7 +5,7 @@
 
 use std::net::SocketAddr;
 
-use postrider_core::{Clock, Position, StartFrom, Timestamp};
+use postrider_core::{Clock, Error, Position, Result, StartFrom, Timestamp};
 use postrider_relay::SystemClock;
 use postrider_settings::find_choice;
 use postrider_settings::units::{DAY, parse_duration, to_millis};
@@ -15,12 +15,12 @@ use postrider_settings::units::{DAY, parse_duration, to_millis};
 /// Days, and times without an offset, are in UTC.
 ///
 /// # Errors
-/// A message that says what is wrong with the text, and what to write.
-pub fn parse_start(text: &str) -> Result<StartFrom, String> {
+/// `Permanent`. The message says what is wrong with the text, and what to write.
+pub fn parse_start(text: &str) -> Result<StartFrom> {
     parse_start_at(text.trim(), SystemClock.now().as_millis())
 }
 
-fn parse_start_at(text: &str, now_ms: u64) -> Result<StartFrom, String> {
+fn parse_start_at(text: &str, now_ms: u64) -> Result<StartFrom> {
     // Try a position first, because a ULID of digits that ends in D would also parse as an age.
     if let Ok(position) = Position::parse(text) {
         return Ok(StartFrom::After(position));
@@ -36,7 +36,7 @@ fn parse_start_at(text: &str, now_ms: u64) -> Result<StartFrom, String> {
     }
     if let Some(time) = parse_time(text) {
         let ms = u64::try_from(time.as_millisecond());
-        return at(ms.map_err(|_| format!("{text:?} is before 1970"))?);
+        return at(ms.map_err(|_| Error::permanent(format!("{text:?} is before 1970")))?);
     }
     let age = text.strip_suffix("ago").or(text.strip_prefix("now-")).or(text.strip_prefix('-'));
     let numbers: Vec<_> = text.splitn(3, ['-', '/', '.']).collect();
@@ -44,17 +44,19 @@ fn parse_start_at(text: &str, now_ms: u64) -> Result<StartFrom, String> {
         (Ok(age), _) => return at(now_ms.saturating_sub(to_millis(age))),
         (_, [first, _, _]) if first.len() < 4 => ": the order of day and month is unclear",
         (_, [_, _, last]) if last.ends_with(['T', ']']) => ": its zone needs an offset like +01:00",
-        (Err(problem), [_] | [_, _])
+        (Err(error), [_] | [_, _])
             if text.starts_with(|c: char| c.is_ascii_digit())
                 && text.ends_with(char::is_alphabetic) =>
         {
-            return Err(format!("{text:?} is not a time or a position, and {problem}"));
+            let notice =
+                error.to_notice().prefixed(&format!("{text:?} is not a time or a position, and "));
+            return Err(notice.to_error(error.kind()));
         }
         _ => "",
     };
-    Err(format!(
-        "{text:?} is not a time{cause}; use \"2026-11-27 22:00\" (in UTC, or with an offset), an \
-         age such as \"2h\", \"oldest\", \"now\", or a position"
+    Err(Error::permanent(format!("{text:?} is not a time{cause}")).with_remedy(
+        "use \"2026-11-27 22:00\" (in UTC, or with an offset), an age such as \"2h\", \"oldest\", \
+         \"now\", or a position",
     ))
 }
 
@@ -74,16 +76,19 @@ fn parse_time(text: &str) -> Option<jiff::Timestamp> {
 /// Reads a listener's address: an IP address or `localhost`, and a port.
 ///
 /// # Errors
-/// A message that says what is wrong with the text, and what to write.
-pub fn parse_listen(text: &str) -> Result<SocketAddr, String> {
+/// `Permanent`. The message says what is wrong with the text, and what to write.
+pub fn parse_listen(text: &str) -> Result<SocketAddr> {
     let (host, port) = text.trim().rsplit_once(':').unwrap_or(("", text));
     let host = if host.eq_ignore_ascii_case("localhost") { "127.0.0.1" } else { host };
     format!("{host}:{port}").parse().map_err(|_| match port.parse::<u16>() {
-        Ok(port) => format!(
-            "{text:?} is not an address, because it does not start with an IP address; use \
-             \"localhost:{port}\" for this host only, or \"0.0.0.0:{port}\" for all"
-        ),
-        Err(_) => format!("{text:?} is not an address; use one such as \"127.0.0.1:9180\""),
+        Ok(port) => Error::permanent(format!(
+            "{text:?} is not an address, because it does not start with an IP address"
+        ))
+        .with_remedy(format!(
+            "use \"localhost:{port}\" for this host only, or \"0.0.0.0:{port}\" for all"
+        )),
+        Err(_) => Error::permanent(format!("{text:?} is not an address"))
+            .with_remedy("use one such as \"127.0.0.1:9180\""),
     })
 }
 
@@ -122,13 +127,13 @@ mod tests {
             let time = StartFrom::Time(Timestamp::from_millis(MIDNIGHT + hours * HOUR));
             for text in texts {
                 assert_eq!(
-                    parse_start_at(text, MIDNIGHT + 30 * HOUR).as_ref(),
-                    Ok(&time),
+                    parse_start_at(text, MIDNIGHT + 30 * HOUR).as_ref().ok(),
+                    Some(&time),
                     "{text}"
                 );
             }
         }
-        assert_eq!(parse_start(" Oldest"), Ok(StartFrom::Oldest));
+        assert_eq!(parse_start(" Oldest").ok(), Some(StartFrom::Oldest));
         assert!(matches!(parse_start("0000000000000000000000001D"), Ok(StartFrom::After(_))));
     }
 
@@ -143,16 +148,16 @@ mod tests {
             ("1 month ago", "no fixed length"),
             ("1960-01-01T00:00:00Z", "before 1970"),
         ] {
-            assert!(parse_start(text).expect_err(text).contains(cause), "{text}");
+            assert!(parse_start(text).expect_err(text).to_string().contains(cause), "{text}");
         }
     }
 
     #[test]
     fn a_listener_is_never_opened_to_other_hosts_by_a_guess() {
-        assert_eq!(parse_listen("LocalHost:9180"), Ok(([127, 0, 0, 1], 9180).into()));
+        assert_eq!(parse_listen("LocalHost:9180").ok(), Some(([127, 0, 0, 1], 9180).into()));
         assert!(parse_listen("[::1]:1").is_ok_and(|address| address.is_ipv6()));
         for text in ["9180", ":9180", "relay:9180"] {
-            assert!(parse_listen(text).expect_err(text).contains("0.0.0.0:9180"));
+            assert!(parse_listen(text).expect_err(text).to_string().contains("0.0.0.0:9180"));
         }
     }
 

@@ -5,7 +5,7 @@
 //! search ignores quotes and separators, and matches any name that ends like one in `GUARDED`.
 
 use percent_encoding::percent_decode_str;
-use postrider_settings::{Problem, Section};
+use postrider_settings::{Problem, Section, advise};
 
 use super::member::Member;
 use super::placeholders::{Part, split};
@@ -40,11 +40,14 @@ pub(super) fn check_url(template: &Section, source: &Section, member: &Member) -
     let url: String = if is_data { source.find("url")? } else { return None };
     let allowed = list_guarded(&written.replace("{member}", member.name()));
     let (name, _) = list_guarded(&url).into_iter().find(|pair| !allowed.contains(pair))?;
-    let text = format!(
-        "a row or a label can't choose a file or a protection; remove the parameter that ends in \
-         {name:?}, or write it with the same value in the template's `url`"
+    let text = advise(
+        "a row or a label can't choose a file or a protection",
+        format!(
+            "remove the parameter that ends in {name:?}, or write it with the same value in the \
+             template's `url`"
+        ),
     );
-    Some(source.refuse("url", &text))
+    Some(source.refuse("url", text))
 }
 
 fn list_guarded(url: &str) -> Vec<(&'static str, String)> {

@@ -12,17 +12,18 @@ use toml::de::{DeTable, DeValue};
 use super::rules::is_rule_key;
 
 /// Settings that weaken security when they are `true`, each with the risk and the remedy.
-const SWITCHES: [(&str, &str); 4] = [
-    ("open", "anybody who reaches the listener can read all events; give each reader a token"),
+const SWITCHES: [(&str, &str, &str); 4] = [
+    ("open", "anybody who reaches the listener can read all events", "give each reader a token"),
     (
         "allow_plain",
-        "without TLS, anybody on the network can read and change data, passwords and tokens; use \
-         TLS and remove this setting",
+        "without TLS, anybody on the network can read and change data, passwords and tokens",
+        "use TLS and remove this setting",
     ),
-    ("unsigned", "the receiver cannot tell these requests from forged ones; set signing_keys"),
+    ("unsigned", "the receiver cannot tell these requests from forged ones", "set signing_keys"),
     (
         "public_metrics",
-        "anybody who reaches the listener can read the metrics; scrape with viewer_token instead",
+        "anybody who reaches the listener can read the metrics",
+        "scrape with viewer_token instead",
     ),
 ];
 /// Settings that name a file which other users should not read.
@@ -43,13 +44,16 @@ pub(super) fn find_in_section(
 ) -> Vec<Notice> {
     let mut found = Vec::new();
     for key in keys {
-        let given = table.get(key.name).or_else(|| table.get(key.was?));
-        let Some(value) = given.map(|value| value.get_ref()) else { continue };
+        let Some(value) = table.get(key.name).map(|value| value.get_ref()) else { continue };
         let mut texts = Vec::new();
         match key.shape {
             Shape::Switch if section.get::<bool>(key) => {
-                let switch = SWITCHES.iter().find(|(name, _)| *name == key.name);
-                texts.extend(switch.map(|(_, text)| codes::CONFIG_WEAK.notice(*text)));
+                let switch = SWITCHES.iter().find(|(name, ..)| *name == key.name);
+                texts.extend(
+                    switch.map(|(_, risk, remedy)| {
+                        codes::CONFIG_WEAK.notice(*risk).with_remedy(remedy)
+                    }),
+                );
             }
             Shape::Path if PRIVATE_FILES.contains(&key.name) => {
                 texts.extend(describe_if_public(&section.get::<PathBuf>(key)));
@@ -89,10 +93,11 @@ fn inspect_secret(section: &Section, key: &str, value: &DeValue<'_>) -> Vec<Noti
         Some(("file", path)) => describe_if_public(&section.folder.join(path)),
         _ if ADDRESSES.contains(&key) && !has_password(text) => None,
         _ if !ADDRESSES.contains(&key) && (has_reference(text) || text.contains("{label")) => None,
-        _ => Some(codes::CONFIG_SECRET.notice(
-            "the configuration file holds this secret in plain text; write \"env:NAME\" or \
-             \"file:PATH\" instead",
-        )),
+        _ => Some(
+            codes::CONFIG_SECRET
+                .notice("the configuration file holds this secret in plain text")
+                .with_remedy("write \"env:NAME\" or \"file:PATH\" instead"),
+        ),
     };
     items.into_iter().filter_map(DeValue::as_str).filter_map(inspect).collect()
 }
@@ -110,10 +115,11 @@ fn inspect_spaces(section: &Section, key: &Key) -> Option<Notice> {
     };
     let has_spaces = |text: &str| text.trim() != text && !text.trim().contains('\n');
     secrets.iter().map(Secret::expose).any(has_spaces).then(|| {
-        codes::CONFIG_SPACES.notice(
-            "the value starts or ends with a space or a line end, which counts as part of it; \
-             remove that, unless it belongs to the secret",
-        )
+        codes::CONFIG_SPACES
+            .notice(
+                "the value starts or ends with a space or a line end, which counts as part of it",
+            )
+            .with_remedy("remove that, unless it belongs to the secret")
     })
 }
 
@@ -125,10 +131,11 @@ fn inspect_patterns(section: &Section, key: &Key) -> Option<Notice> {
     let is_special = |c: &char| "\\%?;()[]$+".contains(*c) || (c.is_whitespace() && !is_header);
     (1..).zip(section.find::<Vec<String>>(key.name)?).find_map(|(number, pattern)| {
         let found = pattern.replace("[*]", "").chars().find(is_special)?;
-        Some(codes::CONFIG_PATTERN.notice(format!(
-            "item {number} has {found:?}, which matches only itself; the only wildcard is '*', and \
-             each pattern needs its own item"
-        )))
+        Some(
+            codes::CONFIG_PATTERN
+                .notice(format!("item {number} has {found:?}, which matches only itself"))
+                .with_remedy("the only wildcard is '*', and each pattern needs its own item"),
+        )
     })
 }
 

@@ -161,7 +161,7 @@ impl Row {
             (_, Some(problem)) if self.logged_codes.insert(problem.code_id()) => tracing::warn!(
                 event = "member_failed",
                 member,
-                error = problem.text,
+                error = &**problem,
                 code = problem.code_id(),
                 "the member fails and is retried; the others go on"
             ),
@@ -279,7 +279,7 @@ impl Board {
         } else if let Some(old) = self.problems.remove(&concern)
             && is_logged
         {
-            tracing::info!(event = "fleet_recovered", was = old.text, "a problem has ended");
+            tracing::info!(event = "fleet_recovered", was = &*old, "a problem has ended");
         }
     }
 

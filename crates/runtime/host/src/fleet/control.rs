@@ -9,6 +9,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use postrider_core::{Action, History, Notice};
 use postrider_relay::{Placement, RelayOptions, Slots, SystemClock};
+use serde_json::Value as Json;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -119,6 +120,10 @@ impl Participant {
         let action = Action { actor: self.relay.to_string(), verb: verb.into(), detail, reason };
         // A failure is ignored, because `Placement`, which leases the slots, reports a database
         // that does not answer.
-        let _ = tokio::time::timeout(RECORD_TIMEOUT, history.record(action, &|_| false, &[])).await;
+        let _ = tokio::time::timeout(
+            RECORD_TIMEOUT,
+            history.record(action, Json::Null, &|_| false, &[]),
+        )
+        .await;
     }
 }

@@ -159,7 +159,8 @@ impl FleetHandle {
                 Err(codes::NET_CONNECT.notice("the member's database did not answer in time"))
             }
             Err(_) => Err(codes::SOURCE_OPEN
-                .notice("all connections are in use; try again, or raise the limits in [fleet]")),
+                .notice("all connections are in use")
+                .with_remedy("try again, or raise the limits in [fleet]")),
         });
         let config = watch::Sender::new(Arc::new(config));
         let reload = Arc::default();

@@ -52,8 +52,8 @@ impl SlotSearch {
         // A failure is ignored here, because the server's members report it.
         let mut notices = Vec::from_iter(all.await.into_iter().flatten().flatten().flatten());
         // Members may spell one server's address in two ways, which finds the same slot twice.
-        notices.sort_by(|a, b| a.text.cmp(&b.text));
-        notices.dedup_by(|a, b| a.text == b.text);
+        notices.sort_by(|a, b| str::cmp(a, b));
+        notices.dedup_by(|a, b| **a == **b);
         notices
     }
 }

@@ -61,7 +61,7 @@ pub struct RelayView {
     pub id: RelayId,
     /// Whether this is the relay of this process.
     pub is_this: bool,
-    /// `None` if the relay shares no summary, as those of older releases don't.
+    /// `None` if the relay has not posted its summary yet.
     pub facts: Option<RelayFacts>,
     /// The problem of [`RelayFacts::problem`], if the relay is another one.
     pub problem: Option<Notice>,

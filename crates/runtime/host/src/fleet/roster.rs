@@ -37,8 +37,7 @@ impl ConfigWatcher {
     /// returns.
     pub(super) async fn run(self) {
         let mut file = self.first.clone();
-        if let Deployment::Fleet(fleet) = &file {
-            fleet.template.log_former_keys();
+        if let Deployment::Fleet(_) = &file {
             file.list_weak_settings().iter().for_each(log_notice);
         }
         let mut list = MemberList::default();

@@ -70,10 +70,11 @@ impl Servers {
     fn check_count(&self) {
         let most = self.context.limits.max_watches();
         let problem = (self.lists.len() > most).then(|| {
-            FLEET_WATCH.notice(format!(
-                "only {most} servers are watched, so the members of the others wake later; raise \
-                 [fleet] max_connections to four times the number of servers"
-            ))
+            FLEET_WATCH
+                .notice(format!(
+                    "only {most} servers are watched, so the members of the others wake later"
+                ))
+                .with_remedy("raise [fleet] max_connections to four times the number of servers")
         });
         self.context.board().set_problem(Concern::TooManyServers, problem);
     }

@@ -24,7 +24,7 @@ impl RecentSize {
     pub(super) fn record_size(&mut self, count: usize, now: Duration) -> Option<Notice> {
         if count * 2 < self.count {
             let text = format!("the list has {count} members, and had {} before", self.count);
-            return Some(FLEET_SHRUNK.notice(format!("{text}; {}", FLEET_SHRUNK.remedy)));
+            return Some(FLEET_SHRUNK.notice(text).with_remedy(FLEET_SHRUNK.remedy));
         }
         if count >= self.count || now >= self.at + REMEMBERED_FOR {
             *self = Self { count, at: now };
@@ -35,9 +35,9 @@ impl RecentSize {
 
 /// Returns the problem of an empty list of members, if `count` is zero.
 pub fn describe_empty_list(count: usize) -> Option<Notice> {
-    let text = "the list has no member, so nothing is delivered; check the folder, or the query \
-                and its login's rights";
-    (count == 0).then(|| FLEET_SHRUNK.notice(text))
+    let notice = FLEET_SHRUNK.notice("the list has no member, so nothing is delivered");
+    (count == 0)
+        .then(|| notice.with_remedy("check the folder, or the query and its login's rights"))
 }
 
 #[cfg(test)]

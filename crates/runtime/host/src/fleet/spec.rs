@@ -124,11 +124,12 @@ impl Spec {
     ) -> Result<(Server, usize), Notice> {
         let need = adapter.count_connections(section, self.template().sinks.len());
         if need > limits.max_need() {
-            return Err(fleet_codes::FLEET_MEMBER.notice(format!(
-                "the member needs {need} connections, and the limits leave it {}; raise \
-                 max_connections and max_server_connections in [fleet]",
-                limits.max_need()
-            )));
+            return Err(fleet_codes::FLEET_MEMBER
+                .notice(format!(
+                    "the member needs {need} connections, and the limits leave it {}",
+                    limits.max_need()
+                ))
+                .with_remedy("raise max_connections and max_server_connections in [fleet]"));
         }
         Ok((adapter.locate(section).map_or_else(|| (*kind).into(), |at| at.server.into()), need))
     }

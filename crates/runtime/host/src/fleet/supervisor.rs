@@ -370,7 +370,8 @@ impl Supervisor {
         task: BoxFuture<'static, Result<T, Notice>>,
         report: fn(Id, Result<T, Notice>) -> Message,
     ) {
-        let panicked = |_| Err("its task panicked; see the relay's log".to_owned().into());
+        let panicked =
+            |_| Err(Notice::new(None, "its task panicked").with_remedy("see the relay's log"));
         let task = AssertUnwindSafe(task).catch_unwind();
         let task = task.map(move |result| report(id, result.unwrap_or_else(panicked)));
         self.tasks.spawn(task.instrument(self.members[&id].create_span()));

@@ -97,7 +97,7 @@ impl Sink for WaitingSink {
         let now = Instant::now();
         if let Some(Wait { until, cause }) = self.earlier.as_ref().filter(|wait| wait.until > now) {
             let kind = ErrorKind::Throttled { retry_after: Some(*until - now) };
-            let error = Error::new(kind, cause.chain()).with_code(cause.code());
+            let error = cause.to_notice().to_error(kind);
             return call.records().iter().map(|_| Outcome::Failed(error.clone())).collect();
         }
         let outcomes = self.inner.publish(call).await;

@@ -50,9 +50,10 @@ pub async fn describe_discards(opened: &OpenSource, group: &GroupName) -> Vec<No
     let describe = |(sink, count): (ConsumerName, u64)| {
         Notice::from(format!(
             "sink {sink} has discarded {} for lack of a queue since its relays started, and counts \
-             them as published; the log lines event_discarded name the routing keys",
+             them as published",
             pluralise(count, "event")
         ))
+        .with_remedy("the log lines event_discarded name the routing keys")
     };
     totals.into_iter().map(describe).collect()
 }

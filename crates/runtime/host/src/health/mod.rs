@@ -48,8 +48,11 @@ const READ_OTHER_GROUPS_EVERY: Duration = Duration::from_secs(120);
 /// doctor and JSON answers keep the whole text.
 pub fn shorten_advice(advice: &[Notice]) -> Vec<Notice> {
     let is_usual = |notice: &&Notice| notice.code_id() == Some("postgres.timeouts");
-    let text = "before production, give writers timeouts; postrider doctor says how".to_owned();
-    let short = advice.iter().find(is_usual).map(|notice| Notice { code: notice.code, text });
+    let shorten = |notice: &Notice| {
+        Notice::new(notice.code, "before production, give writers timeouts")
+            .with_remedy("postrider doctor says how")
+    };
+    let short = advice.iter().find(is_usual).map(shorten);
     advice.iter().filter(|notice| !is_usual(notice)).cloned().chain(short).collect()
 }
 

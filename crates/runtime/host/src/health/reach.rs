@@ -99,11 +99,12 @@ pub(crate) async fn check(
         ),
         _ => {}
     }
-    let Notice { code, text } = match result {
+    let mut notice = match result {
         Ok(result) => result.err()?.to_notice(),
         Err(_) => "it did not answer within 10 s".to_owned().into(),
     };
-    Some(code.unwrap_or(codes::SINK_START).notice(format!("sink {name} fails its check: {text}")))
+    notice.code.get_or_insert(codes::SINK_START);
+    Some(notice.prefixed(&format!("sink {name} fails its check: ")))
 }
 
 /// What a relay has learnt about one sink. The time of a check or an attempt is one at or before
@@ -180,7 +181,7 @@ impl Probe {
         match (&self.error, status.list_failures(sink).first()) {
             (Some((error, _)), _) => error.clone(),
             (_, Some(last)) if !self.is_unproven => {
-                Notice { code: last.error.code(), text: format!("{}; {aside}", last.error.chain()) }
+                Notice::new(last.error.code(), format!("{}; {aside}", last.error.chain()))
             }
             _ => codes::RELAY_READY.notice(format!("sink {sink} has not passed its check yet")),
         }

@@ -178,7 +178,7 @@ fn parse_fault(
     let subject = sink.as_ref().map(|sink| format!("sink {sink}: ")).unwrap_or_default();
     let text = match witness {
         Some(witness) => witness.describe(relay, code, effect),
-        None => describe_failure(relay, Some(code)).prefixed(&subject).text,
+        None => describe_failure(relay, Some(code)).prefixed(&subject).into(),
     };
     let relays = vec![relay.to_owned()];
     let reason = Reason { sink, is_unready, relays, ..Reason::new(effect, code, text) };

@@ -58,7 +58,7 @@ pub async fn describe_fresh_conflict(opened: &OpenSource, progress: &Progress) -
     }
     let setups = Setups::read(opened, &progress.group, false).await.ok()?;
     let (text, code) = (setups.describe_fresh_conflict(progress.now)?, codes::RELAYS_DISAGREE);
-    Some(code.notice(format!("{text}; {}", code.remedy)))
+    Some(code.notice(text).with_remedy(code.remedy))
 }
 
 /// Reports a replication slot that nobody reads, with the cause if a relay is running. Unlike
@@ -77,8 +77,8 @@ async fn explain_idle_slot(opened: &OpenSource, log: &LogStatus, is_held: bool) 
     // A source that reads the changes of tables has one slot for each sink.
     // `describe_unread_slot` and other warnings report those slots, so they are left out here.
     (log.state == "idle" && opened.tables.is_none()).then(|| {
-        format!("nobody reads slot {}, so the server retains all new WAL; {remedy}", log.slot)
-            .into()
+        let problem = format!("nobody reads slot {}, so the server retains all new WAL", log.slot);
+        Notice::new(None, problem).with_remedy(remedy)
     })
 }
 
@@ -88,10 +88,12 @@ fn describe_unread_slot(config: &Config, progress: &Progress, one: &LogConsumer)
     let own = progress.consumers.iter().find(|row| row.consumer.as_str() == one.name)?;
     let is_due = progress.has_relay() && !progress.is_paused(own);
     (is_due && config.has_consumer(&own.consumer)).then(|| {
-        codes::RELAY_READING.notice(format!(
-            "a relay is running, but nobody reads slot {} of sink {:?}; {READ_REMEDY}",
-            slot.name, one.name
-        ))
+        codes::RELAY_READING
+            .notice(format!(
+                "a relay is running, but nobody reads slot {} of sink {:?}",
+                slot.name, one.name
+            ))
+            .with_remedy(READ_REMEDY)
     })
 }
 

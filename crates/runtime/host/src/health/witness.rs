@@ -1,7 +1,7 @@
 //! What a relay tells its peers about a failing sink, beyond the fault's codes.
 //!
 //! Invariant: it holds no text of an error and no answer of a receiver, which could quote a secret
-//! or a payload. Its fields are a stored format, which releases up to 0.1.2 ignore.
+//! or a payload. Its fields are a stored format.
 
 use postrider_core::{Code, ConsumerName, Evidence, Key, codes};
 use postrider_relay::{Fault, RelayStatus, StuckEvent};

@@ -55,7 +55,7 @@ impl Counter<'_> {
         if log.is_some()
             && let Some(total) = self.totals.get(consumer)
         {
-            let is_known = total.pending == 0 || sink.rules.filter.is_empty();
+            let is_known = total.pending == 0 || sink.options.filter.is_empty();
             return Ok(is_known.then_some(Count { events: total.pending, is_whole: true }));
         }
         let deadline = Instant::now() + self.time;
@@ -98,7 +98,7 @@ impl Counter<'_> {
         sink: &SinkConfig,
     ) -> Result<u64> {
         let events = entries.iter().filter_map(Entry::event);
-        let events = events.filter(|event| sink.rules.filter.is_match(event));
+        let events = events.filter(|event| sink.options.filter.is_match(event));
         let mut keys = Vec::from_iter(events.map(|event| event.key()));
         if self.totals.get(consumer).is_some_and(|total| total.parked > 0) && !keys.is_empty() {
             let distinct =

@@ -156,11 +156,13 @@ impl Plan {
                 && let Some(count) = sink.send.filter(|count| count.events > 0)
             {
                 sink.again = count.events;
-                self.warnings.push(codes::CONSUMER_NEW.notice(format!(
+                let problem = format!(
                     "sink {} has no checkpoint in this source, and would send {count} to a \
-                     destination that sink {} has had; if they have arrived already, set `from`",
+                     destination that sink {} has had",
                     sink.name, twin.name
-                )));
+                );
+                let notice = codes::CONSUMER_NEW.notice(problem);
+                self.warnings.push(notice.with_remedy("if they have arrived already, set `from`"));
             }
         }
     }
@@ -191,10 +193,13 @@ impl Plan {
             self.warnings.extend(sink.describe_rename(config, can_rename, stage));
             if let Some((relay, group)) = self.setups.find_other_group(&sink.name) {
                 let code = codes::RELAYS_DISAGREE;
-                self.warnings.push(code.notice(format!(
-                    "sink {} would share its checkpoints with relay {relay} of group {group}; {}",
-                    sink.name, code.remedy
-                )));
+                self.warnings.push(
+                    code.notice(format!(
+                        "sink {} would share its checkpoints with relay {relay} of group {group}",
+                        sink.name
+                    ))
+                    .with_remedy(code.remedy),
+                );
             }
         }
         for &name in strays {
@@ -260,20 +265,20 @@ impl SinkPlan {
         let selection = config.format_selection();
         let keep = "to keep its checkpoints, dead letters and pauses";
         let rename = format!("postrider consumers rename {old} {new}{selection}");
-        text += &match stage {
-            _ if !can_rename => format!("; keep the name {old}, because {SLOT_HAS_NAME}"),
-            Stage::Before => format!("; {keep}, first run {rename}"),
+        let mut remedy = match stage {
+            _ if !can_rename => format!("keep the name {old}, because {SLOT_HAS_NAME}"),
+            Stage::Before => format!("{keep}, first run {rename}"),
             Stage::Applying => format!(
-                "; {keep}, stop the relays, run postrider consumers remove {new}{selection}, and \
+                "{keep}, stop the relays, run postrider consumers remove {new}{selection}, and \
                  then {rename}"
             ),
         };
         if stage == Stage::Before {
-            text += &format!(
+            remedy += &format!(
                 "; if it shall start anew, deploy the file, and later run postrider consumers \
                  remove {old}{selection}"
             );
         }
-        Some(codes::SINK_RENAMED.notice(text))
+        Some(codes::SINK_RENAMED.notice(text).with_remedy(remedy))
     }
 }
