@@ -143,7 +143,9 @@ impl Address {
         translate(&GivenPairs::new(defaults), &mut params.notes)
             .and_then(|defaults| params.apply_all(&defaults))
             .map_err(|error| {
-                Error::permanent(format!("{error} (the value is a PG… variable's)"))
+                Error::permanent(format!("{} (the value is a PG… variable's)", error.problem()))
+                    .with_remedy(error.remedy().unwrap_or_default())
+                    .with_key("url")
             })?;
         let in_url = std::mem::replace(&mut params.files, tls.clone());
         let TlsConfig { ca_file, client_certificate_file: chain, client_key_file, .. } =

@@ -20,7 +20,7 @@ use x509_cert::Certificate;
 use x509_cert::der::Decode;
 use x509_cert::der::oid::db::rfc5912 as oid;
 
-use crate::error::{NO_TLS, connect_io_error};
+use crate::error::{NO_TLS, connect_io_error, diagnosed_error};
 use crate::hosts::Host;
 use crate::tls::TlsMode;
 
@@ -110,7 +110,7 @@ async fn encrypt(
         // Read exactly one byte. Anything after it is not yet protected by TLS, so an attacker
         // could have injected it.
         if socket.read_u8().await.map_err(convert_error)? != b'S' {
-            return Err(Error::permanent(format!("connect to {name}: {NO_TLS}")));
+            return Err(diagnosed_error(&format!("connect to {name}"), NO_TLS));
         }
     }
     let server = ServerName::try_from(host_name.to_owned()).map_err(|error| {

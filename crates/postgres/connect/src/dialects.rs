@@ -205,7 +205,9 @@ impl<'a> TlsSwitches<'a> {
             | ("sslfactory", "org.postgresql.ssl.defaultjavasslfactory") => self.is_strict = true,
             ("requiressl", "0") | ("sslfactory", "org.postgresql.ssl.libpqfactory") => {}
             ("ssl" | "requiressl" | "trustservercertificate" | "sslaccept" | "sslfactory", _) => {
-                return Err(invalid_parameter(key, "another value; write sslmode instead"));
+                return Err(
+                    invalid_parameter(key, "another value").with_remedy("write sslmode instead")
+                );
             }
             _ => return Ok(false),
         }

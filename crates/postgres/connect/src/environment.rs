@@ -61,10 +61,9 @@ pub(crate) fn list_defaults(
     if defaults.is_empty() || !(is_given("host") || is_given("hostaddr")) {
         return defaults;
     }
-    notes.push(codes::CONFIG_IGNORED.notice(format!(
-        "it names a host, so these variables are ignored: {}; write their values in the url if \
-         Postrider should use them",
-        variables.join(", ")
-    )));
+    let problem =
+        format!("it names a host, so these variables are ignored: {}", variables.join(", "));
+    let remedy = "write their values in the url if Postrider should use them";
+    notes.push(codes::CONFIG_IGNORED.notice(problem).with_remedy(remedy));
     Pairs::new()
 }

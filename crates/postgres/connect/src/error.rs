@@ -32,133 +32,158 @@ const UNSAFE_TABLE: &str = "PR010";
 /// tells that error from a missing privilege, which has the same SQLSTATE.
 const ROW_SECURITY_ROUTINE: &str = "check_enable_rls";
 
-/// The message and remedy for a login that lacks a password, or that requires a feature which the
-/// server lacks.
-pub const LOGIN_AS_ASKED: &str = "authentication failed: the server wants a password and the url \
-     has none, or the server lacks a feature that the url requires; add the password (in the url, \
-     `password`, PGPASSWORD or .pgpass), or check channel_binding in the url";
+/// An error's kind, what is wrong, and what to do. The remedy may be empty.
+pub type Diagnosis = (ErrorKind, &'static str, &'static str);
 
-/// The message and remedy for a server that offers no TLS.
-pub const NO_TLS: &str = "the server offers no TLS; set ssl = on in the server, or turn TLS off \
-     with sslmode=disable and allow_plain = true";
+/// The login lacks a password, or requires a feature which the server lacks.
+pub const LOGIN_AS_ASKED: Diagnosis = (
+    ErrorKind::Permanent,
+    "authentication failed: the server wants a password and the url has none, or the server lacks \
+     a feature that the url requires",
+    "add the password (in the url, `password`, PGPASSWORD or .pgpass), or check channel_binding in \
+     the url",
+);
 
-/// Returns the error kind and the message, with its remedy, for the SQLSTATE of one of Postrider's
-/// statements.
-pub fn classify(code: &str) -> (ErrorKind, &'static str) {
+/// The server offers no TLS.
+pub(crate) const NO_TLS: Diagnosis = (
+    ErrorKind::Permanent,
+    "the server offers no TLS",
+    "set ssl = on in the server, or turn TLS off with sslmode=disable and allow_plain = true",
+);
+
+/// Builds the error for a diagnosis; `action` is a verb and an object.
+pub fn diagnosed_error(action: &str, (kind, problem, remedy): Diagnosis) -> Error {
+    Error::new(kind, format!("{action}: {problem}")).with_remedy(remedy)
+}
+
+/// Returns the diagnosis for the SQLSTATE of one of Postrider's statements.
+pub fn classify(code: &str) -> Diagnosis {
     use ErrorKind::{Permanent, Transient};
     match code {
-        "40001" | "40P01" => {
-            (Transient, "the transaction conflicted with another one; retry the whole transaction")
-        }
+        "40001" | "40P01" => (
+            Transient,
+            "the transaction conflicted with another one",
+            "retry the whole transaction",
+        ),
         "40003" => {
-            (Transient, "the outcome of the statement is unknown; check whether it took effect")
+            (Transient, "the outcome of the statement is unknown", "check whether it took effect")
         }
-        "55P03" => (Transient, "waiting for a lock timed out; try again"),
-        "55006" => (Transient, "another session is using the object; try again"),
+        "55P03" => (Transient, "waiting for a lock timed out", "try again"),
+        "55006" => (Transient, "another session is using the object", "try again"),
         "55000" => (
             Transient,
-            "the server or the object is not in the required state (is it a standby?); try again",
+            "the server or the object is not in the required state (is it a standby?)",
+            "try again",
         ),
-        "57014" => (Transient, "the statement timed out or was cancelled; try again"),
-        "57P01" | "57P02" | "57P05" => (Transient, "the server ended the connection; try again"),
-        "57P03" => (Transient, "the server is starting or stopping; try again"),
-        "57P04" => (Permanent, "the database was dropped; restore it, or connect to another one"),
+        "57014" => (Transient, "the statement timed out or was cancelled", "try again"),
+        "57P01" | "57P02" | "57P05" => (Transient, "the server ended the connection", "try again"),
+        "57P03" => (Transient, "the server is starting or stopping", "try again"),
+        "57P04" => (Permanent, "the database was dropped", "restore it, or connect to another one"),
         "25P03" | "25P04" => {
-            (Transient, "the transaction stayed open for too long and was rolled back; retry it")
+            (Transient, "the transaction stayed open for too long and was rolled back", "retry it")
         }
         "25P02" => {
-            (Permanent, "an earlier statement aborted the transaction; roll it back and retry it")
+            (Permanent, "an earlier statement aborted the transaction", "roll it back and retry it")
         }
         "25006" => (
             Transient,
-            "the server is read-only (a standby); wait for the failover, or connect to the primary",
+            "the server is read-only (a standby)",
+            "wait for the failover, or connect to the primary",
         ),
         "26000" | "42P05" => (
             Permanent,
-            "a pooler mixed up prepared statements; turn prepared statements off when the pooler \
-             is in transaction mode",
+            "a pooler mixed up prepared statements",
+            "turn prepared statements off when the pooler is in transaction mode",
         ),
-        "28P01" => (Permanent, "the server refused the password; check role and password"),
+        "28P01" => (Permanent, "the server refused the password", "check role and password"),
         "28000" => (
             Permanent,
-            "the server refused the role or the connection method; check the role's name, its \
-             LOGIN attribute, and pg_hba.conf, which may require TLS",
+            "the server refused the role or the connection method",
+            "check the role's name, its LOGIN attribute, and pg_hba.conf, which may require TLS",
         ),
-        "3D000" => (Permanent, "there is no database of that name; create it"),
+        "3D000" => (Permanent, "there is no database of that name", "create it"),
         "42501" => (
             Permanent,
-            "the role lacks a privilege; for a relay, run `SELECT postrider.grant_relay('<relay \
-             role>')` as the tables' owner. After a restore without privileges, run `postrider \
-             init` as that owner. A first `postrider init` needs CREATE on the database (see \
-             Roles in docs/stores/postgres.md)",
+            "the role lacks a privilege",
+            "for a relay, run `SELECT postrider.grant_relay('<relay role>')` as the tables' \
+             owner. After a restore without privileges, run `postrider init` as that owner. A \
+             first `postrider init` needs CREATE on the database (see Roles in \
+             docs/stores/postgres.md)",
         ),
         "3F000" | "42P01" | "42883" | "42703" => (
             Permanent,
-            "Postrider's tables are missing; run `postrider init`, with --full if only the outbox \
-             is installed",
+            "Postrider's tables are missing",
+            "run `postrider init`, with --full if only the outbox is installed",
         ),
         "42P06" | "42P07" | "42710" | "42723" | "42701" => (
             Permanent,
-            "an object of that name already exists and is not Postrider's; choose another schema \
-             or outbox name",
+            "an object of that name already exists and is not Postrider's",
+            "choose another schema or outbox name",
         ),
-        "53100" => (Transient, "the server's disk is full, so nothing was saved; free some space"),
-        "53200" => (Transient, "the server is out of memory; try again later"),
+        "53100" => {
+            (Transient, "the server's disk is full, so nothing was saved", "free some space")
+        }
+        "53200" => (Transient, "the server is out of memory", "try again later"),
         "53300" => (
             Transient,
-            "the server has no connection left; raise its max_connections (or the role's limit), \
-             or lower the option `connections`",
+            "the server has no connection left",
+            "raise its max_connections (or the role's limit), or lower the option `connections`",
         ),
         _ => classify_data_error(code),
     }
 }
 
 /// Classifies the codes that Postrider's own functions raise, and those of damaged data.
-fn classify_data_error(code: &str) -> (ErrorKind, &'static str) {
+fn classify_data_error(code: &str) -> Diagnosis {
     use ErrorKind::{Corrupt, Permanent, Transient};
     match code {
         BEYOND_HEAD | NAMES_NOTHING | BELOW_HORIZON => {
-            (Permanent, "the position is not valid for this outbox")
+            (Permanent, "the position is not valid for this outbox", "")
         }
         // Not retried: the sequence could grow past the feed's head again. The error would then
         // end, although the rows with the lower numbers were skipped.
         SEQUENCE_RESET => (
             Corrupt,
-            "the outbox's sequence was reset to a lower value; call the SQL function renumber",
+            "the outbox's sequence was reset to a lower value",
+            "call the SQL function renumber",
         ),
-        PRECONDITION_FAILED => (Permanent, "a precondition of the SQL function is not met"),
-        UNSAFE_TABLE => (Transient, "the adopted table is not safe to use"),
+        PRECONDITION_FAILED => (Permanent, "a precondition of the SQL function is not met", ""),
+        UNSAFE_TABLE => (Transient, "the adopted table is not safe to use", ""),
         "P0003" => (
             Corrupt,
-            "Postrider's own tables have a row twice; stop the relay and restore a backup",
+            "Postrider's own tables have a row twice",
+            "stop the relay and restore a backup",
         ),
         "P0002" => (
             Permanent,
             "a row is missing from Postrider's own tables, as after TRUNCATE or a copy without \
-             data; run `postrider init` first",
+             data",
+            "run `postrider init` first",
         ),
-        "XX001" | "XX002" => {
-            (Corrupt, "the database reports damaged data; stop, check its disks, restore a backup")
-        }
+        "XX001" | "XX002" => (
+            Corrupt,
+            "the database reports damaged data",
+            "stop, check its disks, restore a backup",
+        ),
         _ => classify_class(code),
     }
 }
 
 /// Classifies a code by its class, which is its first two characters.
-fn classify_class(code: &str) -> (ErrorKind, &'static str) {
+fn classify_class(code: &str) -> Diagnosis {
     use ErrorKind::{Permanent, Transient, Unsupported};
     match &code.as_bytes()[..2.min(code.len())] {
-        b"08" => (Transient, "the connection failed; try again"),
-        b"0A" => (Unsupported, "this server lacks a feature that Postrider needs"),
-        b"22" | b"23" => (Permanent, "the server refused the value"),
-        b"28" => (Permanent, "the server refused the login; check role and password"),
-        b"40" => (Transient, "the server rolled the transaction back; retry it"),
-        b"53" => (Transient, "the server is short of a resource; try again later"),
-        b"54" => (Permanent, "the value exceeds a limit of the server"),
-        b"57" => (Transient, "an administrator interrupted the session; try again"),
-        b"58" => (Transient, "the server had an operating system error; see its log"),
-        b"XX" => (Transient, "the server had an internal error; see its log"),
-        _ => (Permanent, "the server refused the statement"),
+        b"08" => (Transient, "the connection failed", "try again"),
+        b"0A" => (Unsupported, "this server lacks a feature that Postrider needs", ""),
+        b"22" | b"23" => (Permanent, "the server refused the value", ""),
+        b"28" => (Permanent, "the server refused the login", "check role and password"),
+        b"40" => (Transient, "the server rolled the transaction back", "retry it"),
+        b"53" => (Transient, "the server is short of a resource", "try again later"),
+        b"54" => (Permanent, "the value exceeds a limit of the server", ""),
+        b"57" => (Transient, "an administrator interrupted the session", "try again"),
+        b"58" => (Transient, "the server had an operating system error", "see its log"),
+        b"XX" => (Transient, "the server had an internal error", "see its log"),
+        _ => (Permanent, "the server refused the statement", ""),
     }
 }
 
@@ -177,7 +202,7 @@ fn find_state_code(state: &str, message: &str) -> Option<&'static Code> {
 }
 
 /// Phrases in the messages of Postrider's SQL routines, each with the error code that it implies.
-/// The released routines return only a message, so the code has to be found from the words.
+/// The routines return only a message, so the code has to be found from the words.
 pub const ROUTINE_PHRASES: &[(&str, &Code)] = &[
     ("could run code with the privileges", codes::ADOPTED_OWNER),
     ("row security on one of", codes::POSTGRES_ROW_SECURITY),
@@ -205,6 +230,17 @@ pub const ROUTINE_PHRASES: &[(&str, &Code)] = &[
 pub fn find_routine_code(text: &str, fits: fn(Level) -> bool) -> Option<&'static Code> {
     let found = ROUTINE_PHRASES.iter().filter(|(phrase, _)| text.contains(phrase));
     found.map(|(_, code)| *code).find(|code| fits(code.level))
+}
+
+/// Splits a message of Postrider's SQL routines into what is wrong and what to do. The routines
+/// give one text, because people also call them by hand. The remedy is empty if there is none.
+///
+/// The text may quote an untrusted name, which must not supply the remedy. So the text is never
+/// split within double quotes, nor after a backslash, which may have escaped a quote.
+pub fn split_routine_message(text: &str) -> (&str, &str) {
+    let mut parts = text.match_indices("; ").map(|(at, _)| (&text[..at], &text[at + "; ".len()..]));
+    let outside = parts.find(|(head, _)| head.matches('"').count().is_multiple_of(2));
+    outside.filter(|(head, _)| !head.contains('\\')).unwrap_or((text, ""))
 }
 
 /// Returns whether the server's message can be shown as it is: Postrider's functions or constraints
@@ -237,7 +273,7 @@ pub fn compose(action: &str, code: &str, message: &str, constraint: Option<&str>
 }
 
 fn compose_as(
-    (kind, remedy): (ErrorKind, &str),
+    diagnosis: Diagnosis,
     action: &str,
     code: &str,
     message: &str,
@@ -245,8 +281,13 @@ fn compose_as(
 ) -> Error {
     // The name of each of Postrider's check constraints is the sentence that the error should show.
     let sentence = constraint.filter(|name| code.starts_with("23") && name.contains(' '));
-    let text = sentence.unwrap_or(if has_clear_message(code) { message } else { remedy });
-    Error::new(kind, format!("{action}: {text}"))
+    let Some(text) = sentence.or(has_clear_message(code).then_some(message)) else {
+        return diagnosed_error(action, diagnosis);
+    };
+    // The server's own messages may quote a value, which must not supply a remedy.
+    let is_own = code.starts_with("PR") || code == "P0001";
+    let (problem, remedy) = if is_own { split_routine_message(text) } else { (text, "") };
+    Error::new(diagnosis.0, format!("{action}: {problem}")).with_remedy(remedy)
 }
 
 /// Converts the driver's error for one of Postrider's statements; `action` is a verb and an object.
@@ -279,9 +320,9 @@ fn is_creation_refused(error: &DbError) -> bool {
         && error.message().starts_with("permission denied for database")
 }
 
-/// Converts the driver's error, with `classify` giving the kind and the message for a SQLSTATE.
+/// Converts the driver's error, with `classify` giving the diagnosis for a SQLSTATE.
 pub fn driver_error_as(
-    classify: fn(&str) -> (ErrorKind, &'static str),
+    classify: fn(&str) -> Diagnosis,
     action: &str,
     error: tokio_postgres::Error,
 ) -> Error {
@@ -381,10 +422,9 @@ impl StdError for ServerError {}
 
 /// Converts a failure to connect that has no SQLSTATE: an error of the network, TLS or the driver.
 fn transport_error(name: &str, error: impl StdError + Send + Sync + 'static) -> Error {
-    use ErrorKind::{Permanent, Transient};
     let mut code = find_code(&error);
     let io = list_causes(&error).find_map(|cause| cause.downcast_ref::<io::Error>());
-    let (kind, remedy) = match (io, error.to_string().as_str()) {
+    let diagnosis = match (io, error.to_string().as_str()) {
         (Some(io), _) => {
             code = code.or((io.kind() == io::ErrorKind::NotFound).then_some(codes::NET_CONNECT));
             let tls = io.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
@@ -395,89 +435,96 @@ fn transport_error(name: &str, error: impl StdError + Send + Sync + 'static) -> 
         }
         // The driver has no codes for the next errors. Matching their texts is safe, because the
         // driver writes them itself, always in English.
-        (None, "error performing TLS handshake") => (Permanent, NO_TLS),
+        (None, "error performing TLS handshake") => NO_TLS,
         (None, "authentication error" | "invalid configuration") => {
             code = Some(codes::NET_LOGIN);
-            (Permanent, LOGIN_AS_ASKED)
+            LOGIN_AS_ASKED
         }
-        (None, _) => (Transient, "the connection failed; try again"),
+        (None, _) => (ErrorKind::Transient, "the connection failed", "try again"),
     };
-    Error::new(kind, format!("connect to {name}: {remedy}")).with_code(code).with_source(error)
+    diagnosed_error(&format!("connect to {name}"), diagnosis).with_code(code).with_source(error)
 }
 
-fn classify_io_error(kind: io::ErrorKind) -> (ErrorKind, &'static str) {
-    let text = match kind {
-        io::ErrorKind::ConnectionRefused => "the connection was refused; is the server running?",
-        io::ErrorKind::NotFound => "there is no such socket; is the server running?",
+fn classify_io_error(kind: io::ErrorKind) -> Diagnosis {
+    let (problem, remedy) = match kind {
+        io::ErrorKind::ConnectionRefused => {
+            ("the connection was refused", "is the server running?")
+        }
+        io::ErrorKind::NotFound => ("there is no such socket", "is the server running?"),
         io::ErrorKind::TimedOut => {
-            "no answer in time; check whether a firewall blocks the \
-             connection"
+            ("no answer in time", "check whether a firewall blocks the connection")
         }
-        io::ErrorKind::PermissionDenied => "the operating system denied the connection",
+        io::ErrorKind::PermissionDenied => ("the operating system denied the connection", ""),
         io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable => {
-            "there is no route to the host"
+            ("there is no route to the host", "")
         }
-        _ => {
-            "the connection failed, or the host name can't be resolved; check the name and the \
-             network"
-        }
+        _ => (
+            "the connection failed, or the host name can't be resolved",
+            "check the name and the network",
+        ),
     };
-    (ErrorKind::Transient, text)
+    (ErrorKind::Transient, problem, remedy)
 }
 
-fn classify_tls_error(error: &rustls::Error) -> (ErrorKind, &'static str) {
+fn classify_tls_error(error: &rustls::Error) -> Diagnosis {
     use CertificateError as C;
     use webpki::Error::{CaUsedAsEndEntity, UnsupportedCertVersion};
-    let text = match error {
+    let (problem, remedy) = match error {
         rustls::Error::InvalidCertificate(cause) => match cause {
             C::UnknownIssuer
             | C::BadSignature
-            | C::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
-                "the server's certificate is not signed by a trusted authority; set ca_file \
-                 (sslrootcert in the url) to the authority's certificate, or to the server's if \
-                 that is self-signed"
-            }
-            C::Expired | C::ExpiredContext { .. } => {
-                "the server's certificate has expired; renew it on the server, and update ca_file \
-                 (sslrootcert) if the authority changes"
-            }
-            C::NotValidYet | C::NotValidYetContext { .. } => {
-                "the server's certificate is not valid yet; check the clocks, then ca_file \
-                 (sslrootcert)"
-            }
-            C::NotValidForNameContext { presented, .. } if presented.is_empty() => {
+            | C::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => (
+                "the server's certificate is not signed by a trusted authority",
+                "set ca_file (sslrootcert in the url) to the authority's certificate, or to the \
+                 server's if that is self-signed",
+            ),
+            C::Expired | C::ExpiredContext { .. } => (
+                "the server's certificate has expired",
+                "renew it on the server, and update ca_file (sslrootcert) if the authority \
+                 changes",
+            ),
+            C::NotValidYet | C::NotValidYetContext { .. } => (
+                "the server's certificate is not valid yet",
+                "check the clocks, then ca_file (sslrootcert)",
+            ),
+            C::NotValidForNameContext { presented, .. } if presented.is_empty() => (
                 "the server's certificate has no subjectAltName, and a name in its CN does not \
-                 count; issue it again with one, or skip the name check with sslmode=verify-ca and \
-                 ca_file (sslrootcert)"
-            }
-            C::NotValidForName | C::NotValidForNameContext { .. } => {
-                "the server's certificate is for another name; use the host name that is in the \
-                 certificate, or skip the name check with sslmode=verify-ca and ca_file \
-                 (sslrootcert)"
-            }
-            C::Revoked => "the server's certificate was revoked; give the server a new one",
-            C::Other(other) if other.0.downcast_ref() == Some(&UnsupportedCertVersion) => {
-                "the server's certificate is X.509 v1, which cannot be verified; issue it again \
-                 with a subjectAltName, or accept any certificate with sslmode=require and no \
-                 ca_file (sslrootcert)"
-            }
-            C::Other(other) if other.0.downcast_ref() == Some(&CaUsedAsEndEntity) => {
-                "the server uses a CA certificate as its own certificate; give it a server \
-                 certificate, and set ca_file (sslrootcert) to the CA certificate"
-            }
-            _ => "the server's certificate is refused; check it and ca_file (sslrootcert)",
+                 count",
+                "issue it again with one, or skip the name check with sslmode=verify-ca and \
+                 ca_file (sslrootcert)",
+            ),
+            C::NotValidForName | C::NotValidForNameContext { .. } => (
+                "the server's certificate is for another name",
+                "use the host name that is in the certificate, or skip the name check with \
+                 sslmode=verify-ca and ca_file (sslrootcert)",
+            ),
+            C::Revoked => ("the server's certificate was revoked", "give the server a new one"),
+            C::Other(other) if other.0.downcast_ref() == Some(&UnsupportedCertVersion) => (
+                "the server's certificate is X.509 v1, which cannot be verified",
+                "issue it again with a subjectAltName, or accept any certificate with \
+                 sslmode=require and no ca_file (sslrootcert)",
+            ),
+            C::Other(other) if other.0.downcast_ref() == Some(&CaUsedAsEndEntity) => (
+                "the server uses a CA certificate as its own certificate",
+                "give it a server certificate, and set ca_file (sslrootcert) to the CA \
+                 certificate",
+            ),
+            _ => ("the server's certificate is refused", "check it and ca_file (sslrootcert)"),
         },
-        rustls::Error::AlertReceived(_) => {
-            "the server refused the TLS handshake; it may require a client certificate (sslcert \
-             and sslkey in the url)"
+        rustls::Error::AlertReceived(_) => (
+            "the server refused the TLS handshake",
+            "it may require a client certificate (sslcert and sslkey in the url)",
+        ),
+        rustls::Error::InvalidMessage(_) => {
+            ("the server does not speak TLS", "check host and port")
         }
-        rustls::Error::InvalidMessage(_) => "the server does not speak TLS; check host and port",
-        rustls::Error::PeerIncompatible(_) => {
-            "server and client have no TLS version in common; allow TLS 1.2 or newer on the server"
-        }
-        _ => "TLS failed; check the server's `ssl` settings",
+        rustls::Error::PeerIncompatible(_) => (
+            "server and client have no TLS version in common",
+            "allow TLS 1.2 or newer on the server",
+        ),
+        _ => ("TLS failed", "check the server's `ssl` settings"),
     };
-    (ErrorKind::Permanent, text)
+    (ErrorKind::Permanent, problem, remedy)
 }
 
 /// Returns the driver's error among the sources of `error`.
@@ -611,11 +658,21 @@ mod tests {
             (C::BadSignature, "not signed by a trusted authority"),
             (C::BadEncoding, "ca_file (sslrootcert)"),
         ] {
-            let (kind, text) = classify_tls_error(&rustls::Error::InvalidCertificate(cause));
-            assert_eq!(kind, ErrorKind::Permanent);
-            assert!(text.contains(says), "{text}");
+            let diagnosis = classify_tls_error(&rustls::Error::InvalidCertificate(cause));
+            let error = diagnosed_error("connect", diagnosis);
+            assert_eq!(error.kind(), ErrorKind::Permanent);
+            assert!(error.to_string().contains(says) && error.remedy().is_some(), "{error}");
         }
-        let (kind, text) = classify_tls_error(&rustls::Error::DecryptError);
-        assert!(kind == ErrorKind::Permanent && text.contains("TLS failed"));
+        let (kind, problem, _) = classify_tls_error(&rustls::Error::DecryptError);
+        assert_eq!((kind, problem), (ErrorKind::Permanent, "TLS failed"));
+    }
+
+    #[test]
+    fn only_a_routine_gives_a_remedy_and_no_name_or_value_can() {
+        let remedy = |code, text| compose("read", code, text, None).remedy().map(str::to_owned);
+        let text = r#"table "a; drop it" is hidden; grant it; then wait"#;
+        assert_eq!(remedy(UNSAFE_TABLE, text).as_deref(), Some("grant it; then wait"));
+        assert_eq!(remedy(UNSAFE_TABLE, r#"role "a\"; drop it" is hidden"#), None);
+        assert_eq!(remedy("22P02", "invalid input: a; drop it"), None);
     }
 }

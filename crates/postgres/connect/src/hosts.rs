@@ -174,13 +174,15 @@ fn timeout_error(place: &Place) -> Error {
 /// Merges the errors of all hosts into one, which is transient if any of them is.
 fn merge_errors(mut errors: Vec<Error>) -> Error {
     let transient = errors.iter().position(|error| error.kind() == ErrorKind::Transient);
-    let texts: Vec<_> = errors.iter().map(ToString::to_string).collect();
-    match (errors.len(), transient) {
-        (0, _) => url_error("the host is missing"),
-        (1, _) => errors.remove(0),
-        (_, Some(one)) => Error::transient(texts.join("; ")).with_source(errors.remove(one)),
-        (_, None) => Error::new(errors[0].kind(), texts.join("; ")).with_source(errors.remove(0)),
+    if errors.len() <= 1 {
+        return errors.pop().unwrap_or_else(|| url_error("the host is missing"));
     }
+    let problems = Vec::from_iter(errors.iter().map(Error::problem)).join("; ");
+    let mut remedies = Vec::from_iter(errors.iter().filter_map(Error::remedy));
+    remedies.dedup();
+    let remedies = remedies.join("; ");
+    let cause = errors.remove(transient.unwrap_or(0));
+    Error::new(cause.kind(), problems).with_remedy(remedies).with_source(cause)
 }
 
 #[cfg(test)]

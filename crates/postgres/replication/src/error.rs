@@ -4,7 +4,9 @@
 
 use postrider_core::Error;
 use postrider_postgres_connect::codes;
-use postrider_postgres_connect::error::{ServerError, classify, compose, is_refusal};
+use postrider_postgres_connect::error::{
+    ServerError, classify, compose, diagnosed_error, is_refusal,
+};
 
 /// Converts a server's error on a replication connection. `action` says what failed, such as "read
 /// the log".
@@ -13,8 +15,8 @@ pub(crate) fn replication_error(action: &str, error: ServerError) -> Error {
     if is_refusal(code) {
         return compose(action, code, &error.message, None);
     }
-    let composed = match find_replication_remedy(code) {
-        Some(remedy) => Error::new(classify(code).0, format!("{action}: {remedy}")),
+    let composed = match explain_in_replication(code) {
+        Some((problem, remedy)) => diagnosed_error(action, (classify(code).0, problem, remedy)),
         None => compose(action, code, &error.message, None),
     };
     let own = match code {
@@ -26,28 +28,30 @@ pub(crate) fn replication_error(action: &str, error: ServerError) -> Error {
     composed.with_code(own).with_source(error)
 }
 
-/// Returns the message for a code that has another meaning in replication than in a SQL statement.
-fn find_replication_remedy(code: &str) -> Option<&'static str> {
+/// Returns the problem and the remedy for a code that has another meaning in replication than in a
+/// SQL statement.
+fn explain_in_replication(code: &str) -> Option<(&'static str, &'static str)> {
     Some(match code {
-        "42501" => "the role lacks a privilege; replication needs `ALTER ROLE … REPLICATION`",
-        "42704" => "the replication slot or the publication does not exist",
-        "42710" => "a replication slot of that name already exists",
-        "53300" => {
-            "the server has no connection left for replication; raise its max_wal_senders or \
-             max_connections (or the role's limit)"
-        }
-        "53400" => {
-            "all replication slots of the server are in use; drop one that nobody needs, or raise \
-             max_replication_slots"
-        }
-        "55000" => {
-            "the server can't stream from this slot; check that the slot still has its log, that \
-             wal_level is logical, and that it is a logical slot of this database"
-        }
-        "55006" => {
-            "another session reads from the slot; end that session, or wait until the \
-             server ends it"
-        }
+        "42501" => ("the role lacks a privilege", "replication needs `ALTER ROLE … REPLICATION`"),
+        "42704" => ("the replication slot or the publication does not exist", ""),
+        "42710" => ("a replication slot of that name already exists", ""),
+        "53300" => (
+            "the server has no connection left for replication",
+            "raise its max_wal_senders or max_connections (or the role's limit)",
+        ),
+        "53400" => (
+            "all replication slots of the server are in use",
+            "drop one that nobody needs, or raise max_replication_slots",
+        ),
+        "55000" => (
+            "the server can't stream from this slot",
+            "check that the slot still has its log, that wal_level is logical, and that it is a \
+             logical slot of this database",
+        ),
+        "55006" => (
+            "another session reads from the slot",
+            "end that session, or wait until the server ends it",
+        ),
         _ => return None,
     })
 }

@@ -49,7 +49,3 @@ pub use postrider_postgres_connect::{Address, Hosts, TlsConfig};
 pub use trim::VALUE_HEAD_BYTES;
 pub use tuple::{Tuple, Value, Values};
 pub use wire::{SlotKind, SlotSnapshot, System, Walsender};
-
-/// The former name of [`SlotSnapshot`].
-#[deprecated(note = "renamed to `SlotSnapshot`")]
-pub type Seam = SlotSnapshot;

@@ -14,7 +14,9 @@ use postgres_protocol::message::frontend;
 use postrider_core::{Error, ErrorKind, Result};
 pub(crate) use postrider_postgres_connect::AsyncStream as Stream;
 use postrider_postgres_connect::codes;
-use postrider_postgres_connect::error::{LOGIN_AS_ASKED, ServerError, code_of, connect_io_error};
+use postrider_postgres_connect::error::{
+    LOGIN_AS_ASKED, ServerError, code_of, connect_io_error, diagnosed_error,
+};
 use postrider_postgres_connect::{Channel, Host, format_text_settings};
 use tokio_postgres::Config;
 use tokio_postgres::config::ChannelBinding as Binding;
@@ -174,7 +176,8 @@ impl Handshake<'_> {
     }
 
     fn auth_method_error(&self) -> Error {
-        refusal_error(self.name, LOGIN_AS_ASKED).with_code(codes::NET_LOGIN)
+        diagnosed_error(&format!("connect to {}", self.name), LOGIN_AS_ASKED)
+            .with_code(codes::NET_LOGIN)
     }
 
     async fn authenticate(&mut self) -> Result<()> {

@@ -288,9 +288,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     async fn send_query(&mut self, sql: &str) -> Result<()> {
         if self.state != WireState::Ready {
             return Err(Error::transient(
-                "read the log: an earlier command on this connection did not finish; open a new \
-                 connection",
-            ));
+                "read the log: an earlier command on this connection did not finish",
+            )
+            .with_remedy("open a new connection"));
         }
         self.state = WireState::AwaitingAnswer;
         self.frames.allow_bytes(frames::MAX_ANSWER_BYTES);

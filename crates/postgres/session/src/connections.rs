@@ -180,18 +180,17 @@ impl Connections {
     }
 
     fn pool_error(&self, action: &'static str, error: PoolError<Error>) -> Error {
-        let text = match error {
-            PoolError::Backend(error) => return error,
-            PoolError::Timeout(TimeoutType::Wait) => format!(
-                "{action}: all {} connections were busy; raise the option `connections`",
-                self.max_size()
-            ),
+        match error {
+            PoolError::Backend(error) => error,
+            PoolError::Timeout(TimeoutType::Wait) => {
+                Error::transient(format!("{action}: all {} connections were busy", self.max_size()))
+                    .with_remedy("raise the option `connections`")
+            }
             PoolError::Timeout(TimeoutType::Create | TimeoutType::Recycle)
             | PoolError::Closed
             | PoolError::NoRuntimeSpecified
-            | PoolError::PostCreateHook(_) => format!("{action}: no connection"),
-        };
-        Error::transient(text)
+            | PoolError::PostCreateHook(_) => Error::transient(format!("{action}: no connection")),
+        }
     }
 
     /// Ends a call: returns a healthy connection to the pool, and drops a broken connection.

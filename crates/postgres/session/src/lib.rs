@@ -38,7 +38,7 @@ pub use connections::{Connections, Frequency};
 pub use copies::{CopyNumber, DatabaseCopies, is_unknown_position};
 pub use large::{LargeEvent, RowEvent, allocate_payload, select_bounded_event, select_pieces};
 pub use light::{Answer, IS_PRIMARY, LightConnector, LightQuery, LightSession};
-pub use prepared::Session;
+pub use prepared::query_prepared_in;
 pub use quote::{quote_identifier, quote_literal};
 pub use row::{Columns, Decoder, RowCells};
 pub use server::{Connection, PoolSettings};

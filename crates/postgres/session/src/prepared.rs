@@ -1,12 +1,10 @@
 //! Statements that a session keeps prepared, so that the server parses and plans them only once.
 //!
-//! Invariant: a statement is kept prepared only on a connection of the store that passes no pooler,
-//! or on a connection of the application's `deadpool` pool if the application asked for that.
+//! Invariant: a statement is kept prepared only on a connection of the store that passes no pooler.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use deadpool_postgres::StatementCache;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Error, Row, Statement};
@@ -70,36 +68,18 @@ pub(crate) fn offer_statements<F: Future>(
     CURRENT.scope(prepared.map(|prepared| (to_address(client), prepared)), work)
 }
 
-/// The connection of a transaction that appends.
-#[derive(Clone, Copy)]
-pub struct Session<'a> {
-    /// Runs statements.
-    pub client: &'a Client,
-    /// The cache of the application's pool, if the application allows its use.
-    pub cache: Option<&'a StatementCache>,
-}
-
-impl Session<'_> {
-    /// Runs a statement: prepared if the session has a cache, and unnamed if not.
-    pub async fn query(self, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>, Error> {
-        let Self { client, cache } = self;
-        if let Some(cache) = cache {
-            let types = list_types(params);
-            let statement = cache.prepare_typed(client, sql, &types).await?;
-            let answer = query_prepared(client, &statement, params).await;
-            if answer.as_ref().is_err_and(is_lost) {
-                cache.clear();
-            }
-            return answer;
+/// Runs a statement in a transaction of the pool, and keeps it prepared if that session allows it.
+pub async fn query_prepared_in(
+    client: &Client,
+    sql: &str,
+    params: &[Param<'_>],
+) -> Result<Vec<Row>, Error> {
+    match CURRENT.try_with(Clone::clone) {
+        // Another connection does not have these prepared statements.
+        Ok(Some((address, prepared))) if address == to_address(client) => {
+            prepared.query(client, sql, params).await
         }
-        match CURRENT.try_with(Clone::clone) {
-            // The caller's closure may also append on another connection, which does not have these
-            // prepared statements.
-            Ok(Some((address, prepared))) if address == to_address(client) => {
-                prepared.query(client, sql, params).await
-            }
-            _ => query_rows(client, sql, params).await,
-        }
+        _ => query_rows(client, sql, params).await,
     }
 }
 

@@ -158,7 +158,7 @@ fn the_strings_of_other_drivers_lead_to_the_same_database() {
     ] {
         let address = parse(text);
         assert_eq!(summarise(&address), "u|p|h:1|d|VerifyFull", "{text}");
-        let note = address.notes().first().and_then(|note| note.text.rsplit(": ").next());
+        let note = address.notes().first().and_then(|note| note.rsplit(": ").next());
         assert_eq!(note.unwrap_or_default(), ignored, "{text}");
     }
 }
@@ -243,6 +243,6 @@ fn variables_fill_in_only_a_string_without_a_host() {
     assert_eq!(summarise(&read("postgres://u@:1/d?ssl=true")), "u||e:1|d|VerifyFull");
     let named = read("postgres://h");
     assert_eq!(summarise(&named), "||h:5432||VerifyFull");
-    assert!(named.notes()[0].text.contains("PGPORT, PGDATABASE, PGUSER, PGSSLMODE"));
+    assert!(named.notes()[0].contains("PGPORT, PGDATABASE, PGUSER, PGSSLMODE"));
     assert!(parse_with("postgres://", &[("PGHOST", "e"), ("PGSSLMODE", "disable")]).is_err());
 }

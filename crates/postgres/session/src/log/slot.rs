@@ -1,6 +1,6 @@
 //! Reads the state of a replication slot, and drops it.
 
-use postrider_core::{Error, Result};
+use postrider_core::{Error, Notice, Result};
 use postrider_postgres_replication::Lsn;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
@@ -31,7 +31,7 @@ pub enum SlotState {
     /// The server has invalidated the slot. The text gives the reason.
     Lost(String),
     /// The slot belongs to another program or database. The text gives the reason and the remedy.
-    Foreign(String),
+    Foreign(Notice),
 }
 
 const SLOT_STATE: &str = "SELECT s.slot_type, coalesce(s.plugin, ''), coalesce(s.database, ''),
@@ -46,9 +46,8 @@ fn parse_state(name: &str, row: &Row) -> Result<SlotState> {
     let database: &str = row.cell(2)?;
     let own: &str = row.cell(3)?;
     let foreign = |why: String| {
-        SlotState::Foreign(format!(
-            "replication slot {name} is not Postrider's: {why}; set `slot` to another name"
-        ))
+        let problem = format!("replication slot {name} is not Postrider's: {why}");
+        SlotState::Foreign(Notice::from(problem).with_remedy("set `slot` to another name"))
     };
     if kind != "logical" {
         return Ok(foreign(format!("it is {kind}")));

@@ -12,7 +12,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use postrider_core::{Error, Notice, Result};
+use postrider_core::{Error, ErrorKind, Notice, Result};
 use postrider_postgres_connect::codes;
 use postrider_postgres_connect::error::failed;
 use postrider_postgres_replication::{Frame, Lsn, Walsender};
@@ -82,9 +82,9 @@ pub async fn advise_on_standby_names(connections: &Connections) -> Result<Option
     Ok(only_row(&rows)?.cell::<bool>(0)?.then(|| {
         codes::TABLES_STANDBY_NAME.notice(format!(
             "synchronous_standby_names matches the relay, so it reconnects every {} s to move its \
-             slot without counting as a standby; to avoid these pauses, list the standbys by name",
+             slot without counting as a standby",
             RENEW_EVERY.as_secs()
-        ))
+        )).with_remedy("to avoid these pauses, list the standbys by name")
     }))
 }
 
@@ -318,8 +318,8 @@ impl SlotStream {
         let Some(renewal) = due else { return Ok(()) };
         self.replace_connection(connections, control, &renewal).await.map_err(|error| {
             let slot = &self.request.slot;
-            Error::transient(format!("move replication slot {slot}: {}", error.chain()))
-                .with_code(error.code())
+            let notice = error.to_notice().prefixed(&format!("move replication slot {slot}: "));
+            notice.to_error(ErrorKind::Transient)
         })?;
         self.renewed_at = Some(Instant::now());
         self.recent_xmins.swap(0, 1);

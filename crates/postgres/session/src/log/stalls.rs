@@ -19,11 +19,11 @@ use crate::statement::{Param, ReadCell};
 const STALLED_AFTER: Duration = Duration::from_secs(15);
 
 /// Returns a row if something holds up slot `$1`, whose slowest sink is at `$2`. The columns are
-/// the problem, a value that changes with any progress, whether a standby has been away for `$3`
-/// seconds, and whether the log still flows. Takes no locks.
+/// the problem, its remedy, a value that changes with any progress, whether a standby has been away
+/// for `$3` seconds, and whether the log still flows. Takes no locks.
 const OBSTACLE: &str = "SELECT o.* FROM pg_replication_slots AS r, LATERAL (
-        SELECT format('gets no log, because the server waits for the standby of slot %s; start or '
-            'repair that standby, or remove its slot from synchronized_standby_slots', m[1]),
+        SELECT format('gets no log, because the server waits for the standby of slot %s', m[1]),
+            'start or repair that standby, or remove its slot from synchronized_standby_slots',
             concat(p.restart_lsn), is_away, false, 1 AS priority, p.restart_lsn AS reached
         FROM regexp_matches(lower(current_setting('synchronized_standby_slots', true)),
             '[[:alnum:]_]+', 'g') AS m
@@ -32,14 +32,15 @@ const OBSTACLE: &str = "SELECT o.* FROM pg_replication_slots AS r, LATERAL (
             - (to_jsonb(p) ->> 'inactive_since')::timestamptz) > $3, true) AS is_away) AS away
         WHERE to_jsonb(r) ->> 'failover' = 'true' AND (is_away OR r.active_pid IN
             (SELECT pid FROM pg_stat_activity WHERE wait_event = 'WaitForStandbyConfirmation'))
-        UNION ALL SELECT format('gets no log, because server process %s waits for %s (%s); end '
-            'what blocks it, such as the sessions in pg_blocking_pids(%1$s)', a.pid,
-            a.wait_event_type, a.wait_event), '', false, false, 2, NULL
+        UNION ALL SELECT format('gets no log, because server process %s waits for %s (%s)', a.pid,
+                a.wait_event_type, a.wait_event),
+            format('end what blocks it, such as the sessions in pg_blocking_pids(%s)', a.pid),
+            '', false, false, 2, NULL
         FROM pg_stat_activity AS a WHERE a.pid = r.active_pid
             AND a.wait_event_type NOT IN ('IO', 'LWLock') AND a.wait_event !~ '^(WalSender|Client)'
-        UNION ALL SELECT 'does not advance although its sinks do; end the oldest transaction in '
-            'pg_stat_activity, or else restart the relay', r.confirmed_flush_lsn::text, false,
-            true, 3, NULL
+        UNION ALL SELECT 'does not advance although its sinks do',
+            'end the oldest transaction in pg_stat_activity, or else restart the relay',
+            r.confirmed_flush_lsn::text, false, true, 3, NULL
         WHERE $2::pg_lsn - r.confirmed_flush_lsn > pg_size_bytes(current_setting('max_wal_size'))
     ) AS o WHERE r.slot_name = $1 AND r.database = current_database()
         AND r.confirmed_flush_lsn IS NOT NULL
@@ -63,14 +64,18 @@ impl StallWatch {
         let before = seen.remove(slot);
         let row = rows.first()?;
         let problem: &str = row.cell(0).ok()?;
-        let state = [problem, row.cell::<&str>(1).ok()?].concat();
+        let remedy: &str = row.cell(1).ok()?;
+        let state = [problem, row.cell::<&str>(2).ok()?].concat();
         let same = before.filter(|(known, ..)| *known == state);
         let (state, since, sink_then) = same.unwrap_or((state, Instant::now(), sink));
         seen.insert(slot.to_owned(), (state, since, sink_then));
-        let is_standby_away: bool = row.cell(2).ok()?;
-        let is_flowing: bool = row.cell(3).ok()?;
+        let is_standby_away: bool = row.cell(3).ok()?;
+        let is_flowing: bool = row.cell(4).ok()?;
         let is_lasting = since.elapsed() >= STALLED_AFTER && (!is_flowing || sink > sink_then);
-        (is_standby_away || is_lasting)
-            .then(|| codes::SLOT_STALLED.notice(format!("replication slot {slot} {problem}")))
+        (is_standby_away || is_lasting).then(|| {
+            codes::SLOT_STALLED
+                .notice(format!("replication slot {slot} {problem}"))
+                .with_remedy(remedy)
+        })
     }
 }
