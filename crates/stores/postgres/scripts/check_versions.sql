@@ -8,6 +8,9 @@ DECLARE
         WHERE part = {outbox_text});
     other_outbox   text;
 BEGIN
+    -- Schema version 12 recorded 9 for the shared objects, and 3 for each outbox.
+    shared_version := CASE shared_version WHEN 9 THEN 12 ELSE shared_version END;
+    outbox_version := CASE outbox_version WHEN 3 THEN 12 ELSE outbox_version END;
     IF shared_version <> {from} AND shared_version < {version} THEN
         RAISE EXCEPTION 'schema "%" has version %, but this script starts at {from}; print it with'
             ' --from-version %', {schema_text}, shared_version, shared_version

@@ -7,7 +7,7 @@ use postrider_postgres_session::{Connections, Param, ReadCell, only_row};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use crate::error::read_notice;
+use crate::error::{read_finding, read_notice};
 use crate::names::Names;
 use crate::{PostgresStore, codes};
 
@@ -41,10 +41,11 @@ const CHECK: &str = "SELECT {schema}.{outbox_check}(NULL)";
 /// explain; see `adopted/each/notes.sql`. It counts rows only if numbers are missing and
 /// something was deleted. Takes a reader's lock.
 const DELETED_UNSEEN: &str = "SELECT format('about %s rows of %s were deleted before the relay '
-        || 'could read them, so their events are lost; read the table from the log, with kind = '
-        || '\"postgres-wal\", or delete rows only after their delivery. A DELETE that was rolled '
-        || 'back can look the same. To end this report, run SELECT %I.adopt_table(%L, %L, %L, %L)',
-        n.lost, a.source, {schema_text}::text, a.source, a.mapping, a.columns::text, a.outbox)
+        || 'could read them, so their events are lost', n.lost, a.source),
+    format('read the table from the log, with kind = \"postgres-wal\", or delete rows only after '
+        || 'their delivery. A DELETE that was rolled back can look the same. To end this report, '
+        || 'run SELECT %I.adopt_table(%L, %L, %L, %L)',
+        {schema_text}::text, a.source, a.mapping, a.columns::text, a.outbox)
     FROM (SELECT * FROM {schema}.{outbox_tick} ORDER BY stamp DESC LIMIT 1) AS t
     JOIN {schema}.key_digest AS k ON k.outbox = {outbox_text} AND k.stamp = t.stamp
     JOIN {schema}.adopted AS a ON a.outbox = k.outbox
@@ -91,14 +92,14 @@ impl PostgresStore {
             let deletes: Option<i64> = only_row(&rows.await?)?.cell(0)?;
             let rows =
                 self.query_with_policies(action, DELETED_UNSEEN, &[(&deletes, Type::INT8)]).await?;
-            rows.first().map(|row| row.cell::<String>(0)).transpose()
+            rows.first().map(|row| read_finding(codes::POSTGRES_DELETED_ROWS, row)).transpose()
         }
         .await;
         match found {
             // A reader lacks the rights, and other checks report a table that can't be read.
             Err(error) if !error.is_retryable() => Ok(None),
             Err(error) if error.code() == Some(codes::ADOPTED_MAPPING) => Ok(None),
-            found => Ok(found?.map(|text| codes::POSTGRES_DELETED_ROWS.notice(text))),
+            found => found,
         }
     }
 

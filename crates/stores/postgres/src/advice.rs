@@ -5,13 +5,14 @@
 use std::time::Duration;
 
 use postrider_core::{Level, Notice, Result};
+use postrider_postgres_connect::error::split_routine_message;
 use postrider_postgres_session::{
     Param, ReadCell, only_row, quote_identifier, quote_literal, widen_xid,
 };
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use crate::error::read_notice;
+use crate::error::{read_finding, read_notice};
 use crate::{PostgresStore, codes};
 
 /// A transaction that holds key locks or uncommitted events for longer than this is reported.
@@ -95,11 +96,12 @@ const NON_WRITER_LOCKS: &str = "WITH held AS MATERIALIZED (
 
 /// Roles that may create objects in the schema without being its owner. Takes no lock.
 const CREATORS: &str = "SELECT format('%1$s may create functions in schema %2$I, and so can run '
-        || 'code as the owner of the outbox; run REVOKE CREATE ON SCHEMA %2$I FROM %1$s',
-        coalesce(quote_ident(r.rolname), 'PUBLIC'), n.nspname)
+        || 'code as the owner of the outbox', w.role, n.nspname),
+        format('run REVOKE CREATE ON SCHEMA %I FROM %s', n.nspname, w.role)
     FROM pg_namespace AS n CROSS JOIN aclexplode(n.nspacl) AS a
     JOIN pg_class AS c ON c.relnamespace = n.oid AND c.relname = 'migration'
     LEFT JOIN pg_roles AS r ON r.oid = a.grantee
+    CROSS JOIN coalesce(quote_ident(r.rolname), 'PUBLIC') AS w (role)
     WHERE n.nspname = {schema_text} AND a.privilege_type = 'CREATE' AND a.grantee <> n.nspowner
         AND pg_has_role(r.oid, c.relowner, 'MEMBER') IS NOT true
     ORDER BY 1 LIMIT 20";
@@ -107,9 +109,9 @@ const CREATORS: &str = "SELECT format('%1$s may create functions in schema %2$I,
 /// Lists the roles that got privileges on Postrider's objects through `ALTER DEFAULT PRIVILEGES`.
 /// It checks one table and one function that Postrider itself grants to no role.
 const OPENED_BY_DEFAULT: &str = "SELECT DISTINCT format('default privileges have opened the '
-        || 'outbox to role %1$I; unless it needs them, as for backups, '
-        || 'run SELECT %2$I.revoke_ungranted(%1$L)',
-        coalesce(r.rolname, 'public'), {schema_text}::text)
+        || 'outbox to role %I', coalesce(r.rolname, 'public')),
+        format('unless it needs them, as for backups, run SELECT %I.revoke_ungranted(%L)',
+            {schema_text}::text, coalesce(r.rolname, 'public'))
     FROM (SELECT relacl, relowner FROM pg_class
             WHERE relnamespace = to_regnamespace({schema_ident_text}) AND relname = 'routine'
         UNION ALL SELECT proacl, proowner FROM pg_proc
@@ -123,8 +125,9 @@ const OPENED_BY_DEFAULT: &str = "SELECT DISTINCT format('default privileges have
 /// One such login can't cancel or repeat another's events. Takes no lock.
 #[cfg(feature = "kind")]
 const SHARED_ROLES: &str = "SELECT format('the logins of role %I cannot cancel or repeat each '
-        || 'other''s events; if they are one application, run SELECT %I.allow(%L, ''shared_ids'')',
-        pg_get_userbyid(m.roleid), {schema_text}::text, {outbox_text}::text)
+        || 'other''s events', pg_get_userbyid(m.roleid)),
+        format('if they are one application, run SELECT %I.allow(%L, ''shared_ids'')',
+            {schema_text}::text, {outbox_text}::text)
     FROM pg_proc AS p CROSS JOIN aclexplode(p.proacl) AS a
     JOIN pg_auth_members AS m ON m.roleid = a.grantee AND a.grantee <> p.proowner
     JOIN pg_roles AS r ON r.oid = m.member AND r.rolcanlogin AND r.oid <> p.proowner
@@ -136,7 +139,7 @@ const SHARED_ROLES: &str = "SELECT format('the logins of role %I cannot cancel o
 /// privileges. Takes no lock.
 const OPEN_TO_ALL: &str =
     "SELECT 'PUBLIC may run the functions of the outbox''s owner, as after a '
-        || 'restore without privileges; run `postrider init` as that owner'
+        || 'restore without privileges', 'run `postrider init` as that owner'
     WHERE has_function_privilege('public', {schema_ident_text} || '.apply_grants()', 'EXECUTE')";
 
 /// Lists the tables whose triggers append their changes to the outbox. Blocks no writer.
@@ -181,16 +184,18 @@ impl PostgresStore {
             .extend(self.query_often("check the outbox's numbers", NUMBER_PROBLEMS, &[]).await?);
         let params: [Param<'_>; 1] = [(&fed, Type::OID_ARRAY)];
         for row in self.query_often("check the key locks", NON_WRITER_LOCKS, &params).await? {
-            found.push(codes::POSTGRES_KEY_LOCKS.notice(row.cell::<&str>(0)?));
+            let (problem, remedy) = split_routine_message(row.cell(0)?);
+            found.push(codes::POSTGRES_KEY_LOCKS.notice(problem).with_remedy(remedy));
         }
         for row in problems {
             let id: &str = row.cell(1)?;
             let usual = codes::POSTGRES_OUTBOX.iter().copied().find(|code| code.id == id);
-            let Notice { code, text } = read_notice(&row, |level| level == Level::Problem)?;
-            found.push(Notice { code: code.or(usual), text });
+            let mut notice = read_notice(&row, |level| level == Level::Problem)?;
+            notice.code = notice.code.or(usual);
+            found.push(notice);
         }
         for row in self.query_often("check the privileges of PUBLIC", OPEN_TO_ALL, &[]).await? {
-            found.push(codes::POSTGRES_PUBLIC.notice(row.cell::<&str>(0)?));
+            found.push(read_finding(codes::POSTGRES_PUBLIC, &row)?);
         }
         found.extend(self.find_overdue_pruning().await?);
         Ok(found)
@@ -214,8 +219,7 @@ impl PostgresStore {
         let ms = i64::try_from(longest.as_millis()).unwrap_or(i64::MAX);
         let action = "look for transactions that were left open";
         let read = |row: &Row| {
-            let text = describe_open_transaction(row, longest)?;
-            Ok((codes::POSTGRES_OPEN_TRANSACTION.notice(text), row.cell::<Option<String>>(3)?))
+            Ok((describe_open_transaction(row, longest)?, row.cell::<Option<String>>(3)?))
         };
         self.query(action, OLD_TRANSACTIONS, &[(&ms, Type::INT8)]).await?.iter().map(read).collect()
     }
@@ -238,18 +242,21 @@ impl PostgresStore {
         let sentence = |row: &Row| {
             let role: &str = row.cell(0)?;
             let found: &str = row.cell(1)?;
-            Ok(codes::POSTGRES_TIMEOUTS.notice(format!(
+            let problem = format!(
                 "if a client of the writing role {role:?} dies, its keys can stay locked for a \
-                 long time ({found}); use ALTER ROLE to apply the settings that this query \
-                 lists: SELECT * FROM {}.check_settings({})",
+                 long time ({found})"
+            );
+            Ok(codes::POSTGRES_TIMEOUTS.notice(problem).with_remedy(format!(
+                "use ALTER ROLE to apply the settings that this query lists: SELECT * FROM \
+                 {}.check_settings({})",
                 quote_identifier(self.inner.names.schema()),
                 quote_literal(role)
             )))
         };
         let creators = self.query("check the privileges on the schema", CREATORS, &[]).await?;
-        let creator = |row: &Row| Ok(codes::POSTGRES_SCHEMA_RIGHTS.notice(row.cell::<&str>(0)?));
+        let creator = |row: &Row| read_finding(codes::POSTGRES_SCHEMA_RIGHTS, row);
         let opened = self.query("check the default privileges", OPENED_BY_DEFAULT, &[]).await?;
-        let open = |row: &Row| Ok(codes::POSTGRES_DEFAULT_PRIVILEGES.notice(row.cell::<&str>(0)?));
+        let open = |row: &Row| read_finding(codes::POSTGRES_DEFAULT_PRIVILEGES, row);
         let found = rows.iter().map(sentence).chain(creators.iter().map(creator));
         found.chain(opened.iter().map(open)).collect()
     }
@@ -263,25 +270,25 @@ impl PostgresStore {
             return Ok(Vec::new());
         }
         let rows = self.query("look for shared roles", SHARED_ROLES, &[]).await.unwrap_or_default();
-        rows.iter()
-            .map(|row| Ok(codes::POSTGRES_SHARED_ROLE.notice(row.cell::<&str>(0)?)))
-            .collect()
+        rows.iter().map(|row| read_finding(codes::POSTGRES_SHARED_ROLE, row)).collect()
     }
 }
 
 /// Describes a row of [`OLD_TRANSACTIONS`] in one sentence, with the remedy.
-fn describe_open_transaction(row: &Row, longest: Duration) -> Result<String> {
+fn describe_open_transaction(row: &Row, longest: Duration) -> Result<Notice> {
     let pid: Option<i32> = row.cell(0)?;
     let ms = row.cell::<Option<i64>>(5)?.and_then(|ms| u64::try_from(ms).ok());
     let age = ms.map_or(longest, Duration::from_millis).as_secs() / 60;
     let effect = "its events, later events with the same keys, and pruning all wait for it";
     if let Some(gid) = row.cell::<Option<&str>>(3)? {
         let owner: Option<&str> = row.cell(4)?;
-        return Ok(format!(
+        let problem = format!(
             "the prepared transaction {gid:?} of the role {:?} has been open for {age} min: \
-             {effect}; end it with COMMIT PREPARED or ROLLBACK PREPARED",
+             {effect}",
             owner.unwrap_or_default()
-        ));
+        );
+        let notice = codes::POSTGRES_OPEN_TRANSACTION.notice(problem);
+        return Ok(notice.with_remedy("end it with COMMIT PREPARED or ROLLBACK PREPARED"));
     }
     let of = match (row.cell::<Option<&str>>(1)?, row.cell::<Option<&str>>(2)?) {
         (Some(application), Some(role)) if !application.is_empty() => {
@@ -291,8 +298,9 @@ fn describe_open_transaction(row: &Row, longest: Duration) -> Result<String> {
         (_, None) => String::new(),
     };
     let pid = pid.map_or_else(|| "unknown".to_owned(), |pid| pid.to_string());
-    Ok(format!(
-        "the transaction of process {pid}{of} has been open for {age} min or more: {effect}; if \
-         its client is gone, run SELECT pg_terminate_backend({pid})"
-    ))
+    let problem = format!(
+        "the transaction of process {pid}{of} has been open for {age} min or more: {effect}"
+    );
+    let remedy = format!("if its client is gone, run SELECT pg_terminate_backend({pid})");
+    Ok(codes::POSTGRES_OPEN_TRANSACTION.notice(problem).with_remedy(remedy))
 }

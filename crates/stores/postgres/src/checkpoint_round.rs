@@ -59,7 +59,7 @@ impl PostgresStore {
             (&to_column(advances, |one| one.to.as_bytes()), Type::BYTEA_ARRAY),
             (&stamps, Type::INT8_ARRAY),
             (&to_column(advances, |one| to_i64(one.tally.published)), Type::INT8_ARRAY),
-            (&to_column(advances, |one| to_i64(one.filtered)), Type::INT8_ARRAY),
+            (&to_column(advances, |one| to_i64(one.tally.filtered)), Type::INT8_ARRAY),
         ];
         let sql = self.inner.names.fill(ADVANCE_TOGETHER);
         let rows = pool.query_with(action, Some(first), &sql, &params, Frequency::Often).await?;

@@ -309,17 +309,6 @@ impl Checkpoints for PostgresStore {
         to: &Position,
         tally: Tally,
     ) -> Result<()> {
-        self.advance_filtered(lease, consumer, to, tally, 0).await
-    }
-
-    async fn advance_filtered(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        to: &Position,
-        tally: Tally,
-        filtered: u64,
-    ) -> Result<()> {
         let position = FeedPosition::decode(to)?;
         let params: [Param<'_>; 6] = [
             (&consumer.as_str(), Type::TEXT),
@@ -327,7 +316,7 @@ impl Checkpoints for PostgresStore {
             (&to_i64(tally.published), Type::INT8),
             (&position.stamp, Type::INT8),
             (&to.to_ulid()?.is_plain_time(), Type::BOOL),
-            (&to_i64(filtered), Type::INT8),
+            (&to_i64(tally.filtered), Type::INT8),
         ];
         let action = "move the checkpoint";
         let rows = self.query_under_with(action, lease, ADVANCE, &params, Frequency::Often).await?;

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use postrider_core::{Error, Result, SchemaOnOpen, Secret};
+use postrider_core::{Error, Notice, Result, SchemaOnOpen, Secret};
 use postrider_postgres_connect::{Address, TlsMode};
 use postrider_postgres_session::PoolSettings;
 use postrider_settings::units::{HOUR, MINUTE, MS, PARTITIONS};
@@ -130,21 +130,16 @@ impl PostgresConfig {
         self.address().map(drop)
     }
 
-    /// Returns one sentence for each way in which `url` skips the check of the server's
-    /// certificate. Each starts with `url: ` and ends with the remedy.
-    pub fn list_weak_settings(&self) -> Vec<String> {
-        self.describe_weak_tls().map(|text| format!("url: {text}")).into_iter().collect()
-    }
-
-    pub(crate) fn describe_weak_tls(&self) -> Option<String> {
+    /// Returns a notice if `url` skips the check of the server's certificate.
+    pub fn find_weak_tls(&self) -> Option<Notice> {
         let servers = self.address().map(|address| address.places).unwrap_or_default();
         let weakness = servers.iter().find_map(|server| match server.tls {
             TlsMode::Require => Some("sslmode=require accepts any certificate"),
             TlsMode::VerifyCa => Some("this sslmode accepts a certificate for any host name"),
             _ => None,
         });
-        let rest = "so another server can get the password; write sslmode=verify-full";
-        weakness.map(|weakness| format!("{weakness}, {rest}"))
+        let problem = format!("{}, so another server can get the password", weakness?);
+        Some(crate::codes::CONFIG_WEAK.notice(problem).with_remedy("write sslmode=verify-full"))
     }
 
     pub(crate) fn check_names(&self) -> Result<()> {

@@ -274,25 +274,6 @@ impl PostgresStore {
             .await?;
         Ok(only_row(&rows)?.cell::<i64>(0)?.unsigned_abs())
     }
-
-    async fn remove_delivered(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        ids: &[DeadLetterId],
-        counted_by: CountedBy,
-    ) -> Result<()> {
-        let is_counted = counted_by == CountedBy::Removal;
-        let numbers: Vec<i64> = ids.iter().map(|id| to_i64(id.get())).collect();
-        let params: [Param<'_>; 3] = [
-            (&consumer.as_str(), Type::TEXT),
-            (&numbers, Type::INT8_ARRAY),
-            (&is_counted, Type::BOOL),
-        ];
-        self.query_under("remove the delivered dead letters", lease, RESOLVE, &params)
-            .await
-            .map(drop)
-    }
 }
 
 #[async_trait]
@@ -303,20 +284,8 @@ impl DeadLetters for PostgresStore {
         consumer: &ConsumerName,
         letters: &[NewDeadLetter],
     ) -> Result<u64> {
-        self.park_with_logs(lease, consumer, letters, &[]).await
-    }
-
-    async fn park_with_logs(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        letters: &[NewDeadLetter],
-        logs: &[AttemptLog],
-    ) -> Result<u64> {
         let entries = to_column(letters, |letter| &letter.entry);
         let events = to_column(letters, |letter| letter.entry.event());
-        // `unnest` fills a shorter array with NULL.
-        let logs = Vec::from_iter(logs.iter().take(letters.len()).map(AttemptLog::encode));
         let params: [Param<'_>; 15] = [
             (&consumer.as_str(), Type::TEXT),
             (&to_column(&entries, |entry| entry.position().as_bytes()), Type::BYTEA_ARRAY),
@@ -335,7 +304,7 @@ impl DeadLetters for PostgresStore {
             (&to_column(&events, |&event| Some(event?.content_type().as_str())), Type::TEXT_ARRAY),
             (&to_column(&events, |&event| encode_headers(event?.headers())), Type::TEXT_ARRAY),
             (&to_column(&entries, |entry| entry.payload()), Type::BYTEA_ARRAY),
-            (&logs, Type::TEXT_ARRAY),
+            (&to_column(letters, |letter| letter.log.encode()), Type::TEXT_ARRAY),
         ];
         let rows = self.query_under("park dead letters", lease, PARK, &params).await?;
         Ok(only_row(&rows)?.cell::<i64>(1)?.unsigned_abs())
@@ -370,11 +339,11 @@ impl DeadLetters for PostgresStore {
         Ok(only_row(&rows)?.cell::<i64>(0)?.unsigned_abs())
     }
 
-    async fn released_after(
+    async fn released(
         &self,
         consumer: &ConsumerName,
         partition: &PartitionId,
-        after: DeadLetterId,
+        after: Option<DeadLetterId>,
         limit: BatchLimit,
     ) -> Result<Vec<DeadLetter>> {
         let params: [Param<'_>; 5] = [
@@ -382,7 +351,7 @@ impl DeadLetters for PostgresStore {
             (&partition.as_str(), Type::TEXT),
             (&to_i64(limit.records.max(1)), Type::INT8),
             (&to_i64(limit.bytes.max(1)), Type::INT8),
-            (&to_i64(after.get()), Type::INT8),
+            (&after.map_or(0, |id| to_i64(id.get())), Type::INT8),
         ];
         let is_catching_up = if partition.as_str() == "wal" { IS_CATCHING_UP } else { "false" };
         let sql = RELEASED.replace("{is_catching_up}", is_catching_up);
@@ -398,32 +367,21 @@ impl DeadLetters for PostgresStore {
         lease: &HeldLease,
         consumer: &ConsumerName,
         ids: &[DeadLetterId],
+        counted_by: CountedBy,
     ) -> Result<()> {
-        self.remove_delivered(lease, consumer, ids, CountedBy::Removal).await
-    }
-
-    async fn resolve_uncounted(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        ids: &[DeadLetterId],
-    ) -> Result<u64> {
-        self.remove_delivered(lease, consumer, ids, CountedBy::Checkpoint).await?;
-        Ok(ids.len() as u64)
+        let is_counted = counted_by == CountedBy::Removal;
+        let numbers: Vec<i64> = ids.iter().map(|id| to_i64(id.get())).collect();
+        let params: [Param<'_>; 3] = [
+            (&consumer.as_str(), Type::TEXT),
+            (&numbers, Type::INT8_ARRAY),
+            (&is_counted, Type::BOOL),
+        ];
+        self.query_under("remove the delivered dead letters", lease, RESOLVE, &params)
+            .await
+            .map(drop)
     }
 
     async fn refuse(
-        &self,
-        lease: &HeldLease,
-        id: DeadLetterId,
-        state: DeadLetterState,
-        reason: &str,
-        attempts: u32,
-    ) -> Result<()> {
-        self.refuse_with_log(lease, id, state, reason, attempts, &AttemptLog::default()).await
-    }
-
-    async fn refuse_with_log(
         &self,
         lease: &HeldLease,
         id: DeadLetterId,

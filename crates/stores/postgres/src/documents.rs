@@ -12,12 +12,9 @@ use bytes::Bytes;
 use postrider_core::store::{Pager, check_version, format_etag, to_timestamp};
 use postrider_core::{
     Document, DocumentBatch, DocumentError, DocumentOperation, DocumentPage, DocumentRead,
-    DocumentStore, ETag, Error, ErrorKind, EventId, NewEvent, OnDuplicate, PageRequest, Result,
-    SavedDocument,
+    DocumentStore, ETag, Error, ErrorKind, EventId, NewEvent, PageRequest, Result, SavedDocument,
 };
-use postrider_postgres_session::{
-    Param, ReadCell, SearchPath, Session, only_row, query_rows, to_column,
-};
+use postrider_postgres_session::{Param, ReadCell, SearchPath, only_row, query_rows, to_column};
 use postrider_transport::AnswerSize;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Row, Transaction};
@@ -348,8 +345,7 @@ impl DocumentStore for PostgresStore {
             Box::pin(async move {
                 let saved = save(tx, &names, &own).await?;
                 if !own.events.is_empty() {
-                    let session = Session { client: tx.client(), cache: None };
-                    append_in(session, &names, &own.events, OnDuplicate::Fail).await?;
+                    append_in(tx, &names, &own.events).await?;
                 }
                 Ok(saved)
             })

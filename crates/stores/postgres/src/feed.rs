@@ -89,10 +89,8 @@ impl PostgresStore {
             partition = self.find_partition(id).await?;
         }
         let Some(end) = partition.end_position() else {
-            return Err(Error::corrupt(format!(
-                "can't find the successors of partition {id}; check whether the table \
-                 `generation` was changed by hand"
-            )));
+            return Err(Error::corrupt(format!("can't find the successors of partition {id}"))
+                .with_remedy("check whether the table `generation` was changed by hand"));
         };
         Ok((partition, end))
     }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use postrider_core::store::choose_probe_interval;
-use postrider_core::{Error, Notice, Result, lock};
+use postrider_core::{Error, ErrorKind, Notice, Result, lock};
 use postrider_postgres_session::{CopyNumber, Frequency, Param, ReadCell, only_row};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::Instant;
@@ -111,7 +111,7 @@ impl FeedHead {
             return Ok(self.last_stamp.load(Ordering::SeqCst));
         }
         if let Some((_, reason)) = slow_failure.as_ref().filter(|(at, _)| *at > asked_at) {
-            return Err(Error::transient(reason.text.clone()).with_code(reason.code));
+            return Err(reason.to_error(ErrorKind::Transient));
         }
         // Until the interval has passed, the server would only answer that it is too early. The
         // refresh begins after this wait, so it also serves the calls that arrive meanwhile.

@@ -68,9 +68,6 @@ impl LaterEvents for PostgresStore {
         if !self.has_all_features().await? {
             return Ok(Moved { events: 0, next_due_in: None });
         }
-        // A migration tool's script leaves the last step of an upgrade to the relay. It runs here,
-        // because every relay calls this regularly, and commands that only read never do.
-        self.inner.upgrade.finish(self).await?;
         let mut events = 0;
         let mut key_to_await = None;
         loop {

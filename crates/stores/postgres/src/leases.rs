@@ -250,11 +250,6 @@ impl Leases for PostgresStore {
         )))
     }
 
-    async fn renew(&self, leases: &[&HeldLease], ttl: Duration) -> Result<Vec<Renewal>> {
-        let Some(first) = leases.first() else { return Ok(Vec::new()) };
-        Ok(self.heartbeat(first.group(), leases, ttl).await?.renewals)
-    }
-
     async fn heartbeat(
         &self,
         group: &GroupName,

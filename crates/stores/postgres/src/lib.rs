@@ -9,32 +9,25 @@
 mod adopted;
 mod advice;
 mod append;
-#[cfg(feature = "sqlx")]
-mod append_sqlx;
 mod checkpoint_round;
 mod checkpoints;
 mod chunks;
 mod commit_probe;
-mod compat;
 mod config;
 mod count;
 mod dead_letters;
 mod documents;
-mod driver;
 mod error;
 mod feed;
 mod head;
 mod history;
-mod inbox;
 #[cfg(feature = "kind")]
 pub mod kind;
 mod later;
 mod leases;
 mod migrate;
 mod names;
-mod outbox;
 mod partitions;
-mod pending_upgrade;
 mod positions;
 mod pruning_delay;
 mod remove;
@@ -56,19 +49,13 @@ use futures_util::future::BoxFuture;
 use postrider_core::Result;
 use postrider_postgres_session::{Connections, select_bounded_event};
 
-pub use compat::*;
 pub use config::{MAX_OUTBOX_NAME_BYTES, MAX_SCHEMA_NAME_BYTES, PayloadType, PostgresConfig};
 pub use deadpool_postgres;
-pub use driver::OutboxTransaction;
 pub use error::postgres_error;
-pub use inbox::PostgresInbox;
-pub use outbox::Outbox;
 pub use postrider_core::SchemaOnOpen;
 pub use postrider_postgres_connect::codes;
 pub use postrider_transport::{AuthConfig, AuthMethod, TlsConfig};
 pub use scripts::{SCHEMA_VERSION, schema_sql};
-#[cfg(feature = "sqlx")]
-pub use sqlx;
 pub use store::PostgresStore;
 pub use tokio_postgres;
 
@@ -88,7 +75,7 @@ impl PostgresStore {
         Box::pin(async move {
             options.check()?;
             let connections = Arc::new(Connections::new(&options)?);
-            let migrate::Opened { names, upgraded_version_12, changes, size, is_adopted, .. } =
+            let migrate::Opened { names, changes, size, is_adopted, .. } =
                 migrate::open(&connections, &options, None).await?;
             feed::observe_ticks(&connections, &names).await?;
             let identity = feed::read_identity(&connections, &names).await?;
@@ -103,11 +90,9 @@ impl PostgresStore {
                 identity,
                 is_adopted,
                 has_all_features: (size == size::Size::Full).into(),
-                upgraded_version_12,
                 changes,
                 head: head::FeedHead::new(options.tick_interval),
                 generations: RwLock::default(),
-                upgrade: pending_upgrade::PendingUpgrade::new(),
                 pruning_delay: None.into(),
             };
             Ok(Self { inner: Arc::new(inner) })

@@ -1,9 +1,7 @@
 //! Creates and upgrades the tables, and refuses a database on which the feed would be unsafe.
 //!
-//! Invariant: each transaction upgrades a schema with all its outboxes, and tables of a newer
+//! Invariant: one transaction upgrades a schema with all its outboxes, and tables of a newer
 //! version are never migrated.
-
-use std::ops::ControlFlow;
 
 use futures_util::future::BoxFuture;
 use postrider_core::store::check_compatible;
@@ -17,7 +15,7 @@ use crate::config::{PayloadType, PostgresConfig};
 use crate::error::{failed, script_error};
 use crate::names::Names;
 use crate::repair::{self, EmptiedSchema};
-use crate::scripts::{self, BEFORE_REVOKE, OLDEST_VERSION, VERSION};
+use crate::scripts::{self, FIRST_VERSION, HALFWAY_VERSION, OLDEST_VERSION, VERSION};
 use crate::size::Size;
 use crate::substitutes::{
     CURSOR_TABLE, FEATURE_TABLES, OUTBOX_TABLES, SUFFIX, Substitutes, TABLES,
@@ -71,7 +69,6 @@ pub(crate) struct Opened {
     pub(crate) names: Names,
     pub(crate) size: Size,
     pub(crate) is_adopted: bool,
-    pub(crate) upgraded_version_12: bool,
     /// A sentence for each upgrade and repair.
     pub(crate) changes: Vec<String>,
     /// Whether the options, the role and the version allow repairs.
@@ -266,33 +263,24 @@ pub(crate) fn open<'a>(
     asked: Option<Size>,
 ) -> BoxFuture<'a, Result<Opened>> {
     Box::pin(async move {
-        let mut names = Names::new(&options.schema, &options.outbox, options.payload);
-        let mut changes = Vec::new();
-        let mut opened = loop {
-            let options = options.clone();
-            let step = connections
-                .transaction("open the outbox", |tx| Box::pin(open_in(tx, options, names, asked)));
-            match step.await? {
-                ControlFlow::Break(opened) => break opened,
-                ControlFlow::Continue(next) => (names, changes) = next,
-            }
-        };
-        opened.changes.extend(changes);
+        let options = options.clone();
+        let mut opened = connections
+            .transaction("open the outbox", |tx| Box::pin(open_in(tx, options, asked)))
+            .await?;
         if opened.can_repair {
-            opened.changes.extend(repair::repair(connections, &opened.names, opened.size).await?);
+            opened.changes.extend(repair::repair(connections, &opened.names).await?);
         }
         Ok(opened)
     })
 }
 
-/// Opens the outbox in one transaction, and upgrades it if that is allowed. If the upgrade needs
-/// another transaction, returns `Continue` with the names and the changes so far.
+/// Opens the outbox in one transaction, and upgrades it if that is allowed.
 async fn open_in(
     tx: &Transaction<'_>,
     options: PostgresConfig,
-    mut names: Names,
     asked: Option<Size>,
-) -> Result<ControlFlow<Opened, (Names, Vec<String>)>> {
+) -> Result<Opened> {
+    let mut names = Names::new(&options.schema, &options.outbox, options.payload);
     let action = "create Postrider's tables";
     check_server(tx).await?;
     let can_migrate = options.on_open == SchemaOnOpen::Migrate;
@@ -319,21 +307,15 @@ async fn open_in(
         }
         if !is_current(&present, asked) {
             let size = present.choose_size(asked);
-            let reached = apply(tx, &mut names, &present, options.partitions, size).await?;
+            apply(tx, &mut names, &present, options.partitions, size).await?;
             if size == Size::Full && present.choose_size(None) == Size::Outbox {
                 changes.push("added all features".to_owned());
             }
             changes.extend(describe_taken_names(tx, &names, &present).await?);
-            if reached < VERSION {
-                return Ok(ControlFlow::Continue((names, changes)));
-            }
         }
     }
-    // An upgrade from version 12 takes two transactions. The first commits the version
-    // `BEFORE_REVOKE`, so the second starts from that version.
-    let upgraded_version_12 = present.of_schema == BEFORE_REVOKE;
     if (1..VERSION).contains(&present.of_schema) {
-        let from = present.of_schema - i32::from(upgraded_version_12);
+        let from = present.of_schema.max(FIRST_VERSION);
         changes.push(format!("upgraded the tables from version {from} to {VERSION}"));
     }
     let can_repair = can_migrate
@@ -346,14 +328,7 @@ async fn open_in(
     }
     let own = || names.fill("{schema}.{outbox_seq}");
     check_sequence(tx, &present.adopted.unwrap_or_else(own)).await?;
-    Ok(ControlFlow::Break(Opened {
-        names,
-        size,
-        is_adopted,
-        upgraded_version_12,
-        changes,
-        can_repair,
-    }))
+    Ok(Opened { names, size, is_adopted, changes, can_repair })
 }
 
 /// Returns a sentence for each object that was created with the suffix `$pr` since `before` was
@@ -377,41 +352,25 @@ const OWN_OUTBOXES: &str = "SELECT f.outbox, f.payload, max(m.version)
     FROM {schema}.feed AS f JOIN {schema}.migration AS m ON m.part = f.outbox
     GROUP BY f.outbox ORDER BY f.outbox";
 
-/// Waits up to 5 s until the transactions that are open in this database have ended.
-const AWAIT_OPEN_TRANSACTIONS: &str = "DO $do$
-DECLARE
-    older text[] := ARRAY(SELECT l.virtualxid FROM pg_locks AS l JOIN pg_stat_activity USING (pid)
-        WHERE datname = current_database() AND pid <> pg_backend_pid());
-BEGIN
-    FOR attempt IN 1..100 LOOP
-        EXIT WHEN NOT EXISTS (SELECT FROM pg_locks AS l WHERE l.virtualxid = ANY (older));
-        PERFORM pg_sleep(0.05);
-    END LOOP;
-END $do$";
-
-/// Returns whether this version lacks the tables that version 20 added. An upgrade from version 12
-/// creates most of them with version 13.
+/// Returns whether this version lacks the tables that version 20 added. If it does, a table with
+/// one of their names is the application's.
 fn lacks_added_tables(version: i32) -> bool {
-    version < 20 && version != BEFORE_REVOKE
+    version < 20 && version != HALFWAY_VERSION
 }
 
-/// Upgrades as far as one transaction may, and returns the version that it reached.
+/// Creates or upgrades the schema, and all its outboxes.
 async fn apply(
     tx: &Transaction<'_>,
     names: &mut Names,
     found: &SchemaState,
     partitions: u32,
     size: Size,
-) -> Result<i32> {
+) -> Result<()> {
     let action = "create Postrider's tables";
-    let to = if (1..BEFORE_REVOKE).contains(&found.of_schema) { BEFORE_REVOKE } else { VERSION };
-    if found.of_schema == BEFORE_REVOKE {
-        tx.batch_execute(AWAIT_OPEN_TRANSACTIONS).await.map_err(failed(action))?;
-    }
     let schema = names.schema().to_owned();
     let list_own = names.fill("SELECT name FROM {schema}.own_routines()");
     let list_own = (found.of_schema > 0).then_some(&*list_own);
-    let is_upgrade = (1..to).contains(&found.of_schema);
+    let is_upgrade = (1..VERSION).contains(&found.of_schema);
     names.substitutes.add_functions(tx, &schema, list_own, is_upgrade).await?;
     if lacks_added_tables(found.of_schema) {
         names.substitutes.add_tables(tx, &schema, "", TABLES).await?;
@@ -427,7 +386,7 @@ async fn apply(
     if found.of_schema == 0 {
         run_script(tx, &scripts::create_schema(names)).await?;
     } else if is_upgrade {
-        let upgrade = scripts::upgrade_schema(names, found.of_schema, to);
+        let upgrade = scripts::upgrade_schema(names, found.of_schema);
         run_script(tx, &upgrade.into_sql(found.choose_size(None))).await?;
     }
     if adds_features {
@@ -440,15 +399,15 @@ async fn apply(
             names.substitutes.add_tables(tx, &schema, row.cell(0)?, OUTBOX_TABLES).await?;
         }
         let outbox = names.with_outbox(row.cell(0)?, PayloadType::from_column(row.cell(1)?));
-        if version < to {
-            let upgrade = scripts::upgrade_outbox(&outbox, version, to);
+        if version < VERSION {
+            let upgrade = scripts::upgrade_outbox(&outbox, version);
             run_script(tx, &upgrade.into_sql(found.choose_size(None))).await?;
         }
         if adds_features {
             run_script(tx, &scripts::create_later(&outbox)).await?;
         }
     }
-    if found.of_outbox == 0 && to == VERSION {
+    if found.of_outbox == 0 {
         let outbox = names.outbox().to_owned();
         names.substitutes.add_tables(tx, &schema, &outbox, OUTBOX_TABLES).await?;
         run_script(tx, &scripts::create_outbox(names, partitions)).await?;
@@ -459,8 +418,7 @@ async fn apply(
     if is_upgrade {
         tx.batch_execute(&names.fill(scripts::CHECK_OVERLOADS)).await.map_err(failed(action))?;
     }
-    tx.batch_execute(&names.fill(scripts::FINISH)).await.map_err(script_error)?;
-    Ok(to)
+    tx.batch_execute(&names.fill(scripts::FINISH)).await.map_err(script_error)
 }
 
 async fn run_script(tx: &Transaction<'_>, sql: &str) -> Result<()> {

@@ -89,6 +89,6 @@ impl PostgresStore {
         }
         let code = codes::POSTGRES_RETENTION_BLOCKED;
         let text = "retention keeps waiting for a dump or a long transaction that uses the outbox";
-        Ok(Some(code.notice(format!("{text}; {}", code.remedy))))
+        Ok(Some(code.notice(text).with_remedy(code.remedy)))
     }
 }

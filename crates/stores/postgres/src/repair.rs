@@ -97,14 +97,14 @@ impl EmptiedSchema {
         let from = self.read_version(tx, names).await?;
         let shared = [
             names.fill("DELETE FROM {schema}.migration;\n"),
-            scripts::upgrade_schema(names, from, VERSION).into_sql(size),
+            scripts::upgrade_schema(names, from).into_sql(size),
             names.fill(&format!("SELECT {{schema}}.refill_setup({partitions});\n")),
         ];
         tx.batch_execute(&shared.concat()).await.map_err(failed(ACTION))?;
         for row in query_in(tx, ACTION, &names.fill(OWN_OUTBOXES), &[]).await? {
             let payload = PayloadType::from_column(row.cell(1)?);
             let outbox = names.with_outbox(row.cell(0)?, payload);
-            let sql = scripts::upgrade_outbox(&outbox, from, VERSION).into_sql(size);
+            let sql = scripts::upgrade_outbox(&outbox, from).into_sql(size);
             tx.batch_execute(&sql).await.map_err(failed(ACTION))?;
         }
         let adopted = if size == Size::Full { scripts::UPGRADE_ADOPTED } else { "" };
@@ -127,17 +127,8 @@ fn too_old_error(names: &Names) -> Error {
 }
 
 /// Repairs privileges, ticks and sequences, and returns a sentence for each repair.
-pub(crate) async fn repair(
-    connections: &Connections,
-    names: &Names,
-    size: Size,
-) -> Result<Vec<String>> {
+pub(crate) async fn repair(connections: &Connections, names: &Names) -> Result<Vec<String>> {
     let sql = names.fill("SELECT {schema}.repair($1)");
     let rows = connections.query(ACTION, &sql, &[(&names.outbox(), Type::TEXT)]).await?;
-    if size == Size::Full {
-        // This is a separate transaction, so that it holds its lock only for a moment.
-        let sql = names.fill("SELECT {schema}.renew_default_segments()");
-        connections.query(ACTION, &sql, &[]).await?;
-    }
     rows.iter().map(|row| Ok(format!("repaired: {}", row.cell::<&str>(0)?))).collect()
 }

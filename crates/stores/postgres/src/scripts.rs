@@ -8,17 +8,19 @@ use crate::names::Names;
 use crate::schema::{FEATURES, LATER, Layer, OUTBOX, SHARED, VALUES};
 use crate::size::Size;
 
-/// The lowest recorded version that the migrations can upgrade. "Version 12", the first release,
-/// counted its migrations apart: it recorded 9 for the schema, and 3 for each outbox.
+/// The oldest schema that the migrations can upgrade. It counted its migrations apart, and so
+/// recorded 9 for the shared objects, and 3 for each outbox.
+pub(crate) const FIRST_VERSION: i32 = 12;
+
+/// What [`FIRST_VERSION`] recorded for the shared objects.
 pub(crate) const OLDEST_VERSION: i32 = 9;
 
 /// The version that an upgrade gives to the schema and to each of its outboxes.
-pub(crate) const VERSION: i32 = 23;
+pub(crate) const VERSION: i32 = 24;
 
-/// An upgrade from version 12 commits this version before it continues. The next version
-/// revokes privileges that the old functions need, so calls of those functions must finish in
-/// between.
-pub(crate) const BEFORE_REVOKE: i32 = 13;
+/// The version that an interrupted upgrade from version 12 may have stored. Such a schema may
+/// already have tables of later versions, so the migrations that add those can run twice.
+pub(crate) const HALFWAY_VERSION: i32 = 13;
 
 /// The version of the tables that this program writes and reads, for `status`.
 pub const SCHEMA_VERSION: i64 = VERSION as i64;
@@ -32,17 +34,11 @@ const OUTBOX_TABLE: &str = "{outbox_text}";
 pub(crate) const IS_INBOX_DUE: &str =
     "to_regclass({schema_ident_text} || '.inbox_cursor_of_a_consumer') IS NULL";
 
-/// The migrations of the tables that all outboxes of a schema share. Each file runs when an upgrade
-/// passes its version.
+/// The migrations of the tables that all outboxes of a schema share. Each file runs, in this order,
+/// when an upgrade passes its version.
 const SCHEMA_MIGRATIONS: &[(i32, &str)] = &[
     (13, include_str!("../migrations/0013_table_trust.sql")),
     (13, include_str!("../migrations/0013_emitter.sql")),
-    (13, include_str!("../migrations/0020_allowance.sql")),
-    (13, include_str!("../migrations/0020_key_lock.sql")),
-    (13, include_str!("../migrations/0020_row_notes.sql")),
-    (13, include_str!("../migrations/0021_id_horizon.sql")),
-    (13, include_str!("../migrations/0022_row_totals.sql")),
-    (13, include_str!("../migrations/0020_from_version_12.sql")),
     (14, include_str!("../migrations/0014_revoke.sql")),
     (16, include_str!("../migrations/0016_memberships.sql")),
     (17, include_str!("../migrations/0017_history.sql")),
@@ -50,6 +46,8 @@ const SCHEMA_MIGRATIONS: &[(i32, &str)] = &[
     (19, include_str!("../migrations/0019_changes.sql")),
     (20, include_str!("../migrations/0020_sink_state.sql")),
     (20, include_str!("../migrations/0020_allowance.sql")),
+    // Only version 12 needs this file, but the file needs the table `allowance`.
+    (13, include_str!("../migrations/0020_from_version_12.sql")),
     (20, include_str!("../migrations/0020_inserter.sql")),
     (20, include_str!("../migrations/0020_key_lock.sql")),
     (20, include_str!("../migrations/0020_row_notes.sql")),
@@ -63,15 +61,17 @@ const SCHEMA_MIGRATIONS: &[(i32, &str)] = &[
     (22, include_str!("../migrations/0022_row_totals.sql")),
     (22, include_str!("../migrations/0022_compatibility.sql")),
     (23, include_str!("../migrations/0023_compatibility.sql")),
+    (24, include_str!("../migrations/0024_leftovers.sql")),
+    (24, include_str!("../migrations/0024_compatibility.sql")),
 ];
 
 /// The migrations of each outbox.
 const OUTBOX_MIGRATIONS: &[(i32, &str)] = &[
     (13, include_str!("../migrations/0013_outbox_locks.sql")),
     (13, include_str!("../migrations/0013_outbox_claims.sql")),
-    (13, include_str!("../migrations/0020_outbox_later.sql")),
     (14, include_str!("../migrations/0020_outbox_revoke.sql")),
     (20, include_str!("../migrations/0020_outbox_later.sql")),
+    (24, include_str!("../migrations/0024_outbox_keys.sql")),
 ];
 
 /// Begins every upgrade. It waits for a concurrent upgrade of the same schema.
@@ -119,13 +119,13 @@ pub(crate) fn format_installation(options: &PostgresConfig, size: Size) -> Strin
 /// Returns the SQL that creates what all outboxes share.
 pub(crate) fn create_schema(names: &Names) -> String {
     let steps = run_as_owner(SHARED_TABLE, &[VALUES, SHARED.tables, SHARED.routines]);
-    names.fill(&(steps + &record_version("''", VERSION)))
+    names.fill(&(steps + &record_version("''")))
 }
 
 /// Returns the SQL that registers and creates an outbox.
 pub(crate) fn create_outbox(names: &Names, partitions: u32) -> String {
     let steps = create(SHARED_TABLE, &OUTBOX).replace("{partitions}", &partitions.to_string());
-    names.fill(&(steps + &record_version(OUTBOX_TABLE, VERSION)))
+    names.fill(&(steps + &record_version(OUTBOX_TABLE)))
 }
 
 /// Returns the SQL that adds the other features to a schema. Each of its outboxes then needs
@@ -152,23 +152,23 @@ impl Upgrade {
     }
 }
 
-/// Returns the upgrade of the shared objects and the adopted tables between two versions.
-pub(crate) fn upgrade_schema(names: &Names, from: i32, to: i32) -> Upgrade {
-    let migrations = select_between(SCHEMA_MIGRATIONS, from, to).join("\n");
+/// Returns the upgrade of the shared objects and the adopted tables from version `from`.
+pub(crate) fn upgrade_schema(names: &Names, from: i32) -> Upgrade {
+    let migrations = join_after(SCHEMA_MIGRATIONS, from);
     let steps = run_as_owner(SHARED_TABLE, &[VALUES, &migrations, SHARED.routines]);
     let features = run_as_owner(SHARED_TABLE, &[FEATURES.routines]);
     Upgrade {
-        always: names.fill(&(steps + &record_version("''", to))),
+        always: names.fill(&(steps + &record_version("''"))),
         features: names.fill(&(features + UPGRADE_ADOPTED)),
     }
 }
 
-/// Returns the upgrade of an outbox between two versions.
-pub(crate) fn upgrade_outbox(names: &Names, from: i32, to: i32) -> Upgrade {
-    let migrations = select_between(OUTBOX_MIGRATIONS, from, to).join("\n");
+/// Returns the upgrade of an outbox from version `from`.
+pub(crate) fn upgrade_outbox(names: &Names, from: i32) -> Upgrade {
+    let migrations = join_after(OUTBOX_MIGRATIONS, from);
     let steps = run_as_owner(OUTBOX_TABLE, &[&migrations, OUTBOX.routines]);
     Upgrade {
-        always: names.fill(&(steps + &record_version(OUTBOX_TABLE, to))),
+        always: names.fill(&(steps + &record_version(OUTBOX_TABLE))),
         features: names.fill(&run_as_owner(OUTBOX_TABLE, &[LATER.routines])),
     }
 }
@@ -177,16 +177,13 @@ fn create(owned_table: &str, layer: &Layer) -> String {
     run_as_owner(owned_table, &[layer.tables, layer.routines])
 }
 
-fn record_version(part: &str, version: i32) -> String {
-    format!("INSERT INTO {{schema}}.migration (part, version) VALUES ({part}, {version});\n")
+fn record_version(part: &str) -> String {
+    format!("INSERT INTO {{schema}}.migration (part, version) VALUES ({part}, {VERSION});\n")
 }
 
-fn select_between(migrations: &[(i32, &'static str)], from: i32, to: i32) -> Vec<&'static str> {
-    migrations
-        .iter()
-        .filter(|(version, _)| (from + 1..=to).contains(version))
-        .map(|(_, sql)| *sql)
-        .collect()
+fn join_after(migrations: &[(i32, &str)], from: i32) -> String {
+    let due = migrations.iter().filter(|(version, _)| *version > from);
+    Vec::from_iter(due.map(|(_, sql)| *sql)).join("\n")
 }
 
 /// Wraps steps so that they run as the owner of `table`, a literal. Otherwise an upgrade by a

@@ -6,6 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use postrider_core::{Error, Result};
+use postrider_postgres_connect::error::split_routine_message;
 use tokio::time::Instant;
 
 use crate::PostgresStore;
@@ -82,7 +83,10 @@ impl StallMonitor {
     /// Returns a `Transient` error with the cause while ticks are stalled.
     pub(crate) fn check(&self) -> Result<()> {
         match &self.lock().reason {
-            Some(reason) => Err(Error::transient(format!("create a tick: {reason}"))),
+            Some(reason) => {
+                let (problem, remedy) = split_routine_message(reason);
+                Err(Error::transient(format!("create a tick: {problem}")).with_remedy(remedy))
+            }
             None => Ok(()),
         }
     }

@@ -41,7 +41,7 @@ impl PostgresStore {
         let Some(row) = rows.first() else { return Ok(None) };
         let code = crate::codes::POSTGRES_STANDBY_BUSY;
         let text = format!("retention keeps waiting for standby {:?}", row.cell::<&str>(0)?);
-        Ok(Some(code.notice(format!("{text}; {}", code.remedy))))
+        Ok(Some(code.notice(text).with_remedy(code.remedy)))
     }
 
     /// Returns whether the role may read `pg_stat_replication`. A hosted service may forbid that,
@@ -101,7 +101,8 @@ impl PostgresStore {
             let text = format!("standby {:?} does not report its queries", row.cell::<&str>(0)?);
             let code = crate::codes::POSTGRES_STANDBY_FEEDBACK;
             Ok(code
-                .notice(format!("{text}, so retention can cancel a dump there; {}", code.remedy)))
+                .notice(format!("{text}, so retention can cancel a dump there"))
+                .with_remedy(code.remedy))
         };
         self.query("list the standbys", &sql, &[]).await?.iter().map(describe).collect()
     }

@@ -9,7 +9,7 @@ use postrider_core::PruningDelay;
 use postrider_postgres_session::Connections;
 
 use crate::names::Names;
-use crate::{chunks, head, partitions, pending_upgrade};
+use crate::{chunks, head, partitions};
 
 /// One outbox of a database. Cloning shares its connections.
 #[derive(Clone)]
@@ -21,8 +21,6 @@ pub(crate) struct Inner {
     pub(crate) connections: Arc<Connections>,
     pub(crate) names: Names,
     pub(crate) identity: String,
-    /// Whether opening the store upgraded the schema from version 12.
-    pub(crate) upgraded_version_12: bool,
     pub(crate) is_adopted: bool,
     /// Set once the schema is known to have all features.
     pub(crate) has_all_features: AtomicBool,
@@ -32,7 +30,6 @@ pub(crate) struct Inner {
     pub(crate) head: head::FeedHead,
     /// A cache of the outbox's generations. Generations are only ever added.
     pub(crate) generations: RwLock<Vec<partitions::Generation>>,
-    pub(crate) upgrade: pending_upgrade::PendingUpgrade,
     /// Set if the last pruning has left a segment to a query, here or on a standby.
     pub(crate) pruning_delay: Mutex<Option<PruningDelay>>,
 }

@@ -34,10 +34,8 @@ pub(crate) const CURSOR_TABLE: &str = "inbox_cursor";
 /// The name endings of an outbox's relations that were added after schema version 19.
 pub(crate) const OUTBOX_TABLES: &str = "_later _later_by_id _later_by_time _later_lock _later_seq";
 
-/// The shared functions that were added after schema version 19 and get `SUFFIX` if the application
-/// has taken their names. Functions that programs call without reading the catalogue first must
-/// keep their names, so they are not listed; `scripts/check_overloads.sql` refuses an upgrade in
-/// which one of those clashes.
+/// The shared functions that a database may have under a name with `SUFFIX`. The list gains no
+/// name: `scripts/check_overloads.sql` refuses an upgrade in which any other function clashes.
 const FUNCTIONS: &str = "\
     allow append_at append_changes_in_session append_json append_json_at appended apply_rewinds \
     begin_id_epoch can_prune cancel check_event_ids check_mapped_columns check_view_exists \
@@ -48,21 +46,20 @@ const FUNCTIONS: &str = "\
     identify_table is_allowed is_copy_misnumbered is_emptied is_from_version_12 \
     is_spill_flag_down kind_of_type list_built_outboxes list_column_warnings list_new_rows \
     list_orphaned_grants list_own_objects list_public_routines list_saved_feeds \
-    list_upgrade_notes locate_columns revoke_defaults revoke_ungranted \
+    locate_columns revoke_defaults revoke_ungranted \
     lock_key lock_key_by_index lock_key_within mark_event_ids name_lock_setting needs_new_ids \
     needs_tick parse_not_before pin_names prepare_copy publish_all_columns read_row_header \
     read_system_id read_timeline record_held_parts refill_records refill_setup \
-    renew_default_segments renew_event_ids repair repair_numbers repair_plain_numbers \
+    renew_event_ids repair repair_numbers repair_plain_numbers \
     request_rewind reset_for_tests restart_emptied_feeds restart_feed resume_sequences \
-    resume_shared_sequences salt_event_ids save_setup saved_setup set_default_segment spill_flag \
-    spill_key_locks translate_mapping try_lock_key uuid7_array watch_keys widen_xid \
+    resume_shared_sequences salt_event_ids save_setup saved_setup spill_flag \
+    spill_key_locks translate_mapping try_lock_key uuid7_array widen_xid \
     write_id_mark write_row_function claim_event_ids count_deletes format_key_hash \
     lock_key_hashes reserve_key_hash use_up_key_share has_key_hash name_key_list note_key_hashes \
     format_feed_hook has_all_features hook_before_renumber hook_describe_setup hook_find_due_ms \
     hook_find_numbering hook_is_allowed hook_list_hidden_topics hook_list_log_bases \
     hook_list_tables hook_refill_setup hook_repair_ids hook_repair_numbers hook_reset_for_tests \
-    hook_restart_feed list_own_tables is_own_version \
-    wake_relays";
+    hook_restart_feed list_own_tables is_own_version";
 
 /// Lists the objects in the schema `$1` whose names end in `$pr`, without that suffix. A fleet's
 /// database can have 100,000 functions, and only `pg_depend` has an index that finds those of one

@@ -16,7 +16,6 @@ use tokio_postgres::Row;
 
 pub use crate::adopted::is_from_version_12;
 pub use crate::checkpoints::{COUNTED, parse_progress, progress_columns};
-use crate::error::read_notice;
 pub use crate::leases::fence;
 pub use crate::names::Names;
 pub use crate::remove::Removal;
@@ -108,16 +107,6 @@ impl Database {
     /// Returns a sentence for each upgrade and repair that opening this store has made.
     pub fn list_changes(&self) -> Vec<String> {
         self.0.inner.changes.clone()
-    }
-
-    /// Returns the statements that an operator must run, if opening this store upgraded the schema
-    /// from version 12.
-    pub async fn upgrade_notes(&self) -> Result<Vec<Notice>> {
-        if !self.0.inner.upgraded_version_12 {
-            return Ok(Vec::new());
-        }
-        let rows = self.query("check the upgrade", "SELECT {schema}.list_upgrade_notes()", &[]);
-        rows.await?.iter().map(|row| read_notice(row, |_| true)).collect()
     }
 
     /// Returns the warnings about an adopted table that is read from the log.

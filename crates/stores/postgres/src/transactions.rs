@@ -108,17 +108,17 @@ impl PostgresStore {
     /// `search_path`.
     ///
     /// ```no_run
+    /// # use postrider_app::Outbox;
     /// # use postrider_core::{NewEvent, Result};
     /// # use postrider_store_postgres::{PostgresStore, postgres_error};
     /// # async fn f(store: &PostgresStore, placed: NewEvent) -> Result<()> {
-    /// let outbox = store.outbox();
     /// store
     ///     .transaction(move |tx| {
     ///         Box::pin(async move {
     ///             tx.batch_execute("INSERT INTO orders VALUES (42)")
     ///                 .await
     ///                 .map_err(|error| postgres_error("place the order", error))?;
-    ///             outbox.append(tx, &[placed]).await
+    ///             Outbox::new().append(tx, &[placed]).await
     ///         })
     ///     })
     ///     .await?;

@@ -195,12 +195,6 @@ BEGIN
             WHERE i <> pg_sequence_last_value({outbox_segment_text}::regclass)
                 AND {schema}.{outbox_occupied}(i) AND {schema}.{outbox_settled}(i, horizon)
             ORDER BY r.after_seq NULLS FIRST, i);
-        -- Delete the rows that schema version 21 left in key_lock. This comes last, because an
-        -- append with one of these keys has to wait until this transaction commits.
-        DELETE FROM {schema}.key_lock AS k WHERE k.ctid = ANY (ARRAY(
-            SELECT f.ctid FROM {schema}.key_lock AS f LIMIT most FOR UPDATE SKIP LOCKED));
-        GET DIAGNOSTICS deleted_rows = ROW_COUNT;
-        more := more OR deleted_rows >= most;
     ELSE
         SELECT * INTO STRICT horizon FROM {schema}.{outbox_tick} AS t ORDER BY t.stamp LIMIT 1;
     END IF;

@@ -3,7 +3,7 @@
 
 use async_trait::async_trait;
 use postrider_adapter::{IdleSlot, ServerAdministration};
-use postrider_core::{Error, Result, Secret};
+use postrider_core::{Error, ErrorKind, Result, Secret};
 use postrider_postgres_connect::{replace_database, replace_user};
 use postrider_postgres_session::{
     IS_PRIMARY, LightConnector, LightQuery, quote_identifier, quote_literal,
@@ -32,14 +32,17 @@ impl ServerAdministration for Administration {
         let mut section = section.clone().without("password");
         let location = section.place_of("url").unwrap_or(Place::START);
         let key = key.expect("the settings have a url");
-        section.set(key, Secret::new(url), location).map_err(Error::permanent)?;
+        section
+            .set(key, Secret::new(url), location)
+            .map_err(|problem| problem.to_error(ErrorKind::Permanent))?;
         Ok(section)
     }
 
     async fn grant(&self, owner: &Section, relay: &Section, writer: Option<&str>) -> Result<()> {
         let address = PostgresConfig::read(relay).address()?;
         let relay = address.places.first().and_then(|server| server.config.get_user());
-        let relay = relay.ok_or_else(|| Error::permanent("url: names no user; add the relay's"))?;
+        let relay = relay
+            .ok_or_else(|| Error::permanent("url: names no user").with_remedy("add the relay's"))?;
         let owner = PostgresConfig::read(owner);
         let schema = quote_identifier(&owner.schema);
         let mut sql =

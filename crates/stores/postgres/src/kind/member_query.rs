@@ -2,7 +2,7 @@
 
 use postrider_adapter::{MAX_MEMBER_ROWS, MemberRows};
 use postrider_core::{ErrorKind, Result};
-use postrider_postgres_connect::error::{classify, driver_error_as};
+use postrider_postgres_connect::error::{Diagnosis, classify, driver_error_as};
 use postrider_postgres_session::{IS_PRIMARY, LightConnector, LightQuery, ReadCell, only_row};
 
 use crate::PostgresConfig;
@@ -28,11 +28,11 @@ fn wrap_query(sql: &str) -> String {
 }
 
 /// Like [`classify`], with remedies for the operator's query instead of for Postrider's statements.
-fn classify_query_error(code: &str) -> (ErrorKind, &'static str) {
+fn classify_query_error(code: &str) -> Diagnosis {
     match code {
-        "42501" => (ErrorKind::Permanent, "the role lacks a privilege; grant it SELECT"),
+        "42501" => (ErrorKind::Permanent, "the role lacks a privilege", "grant it SELECT"),
         _ if ["0A", "25", "3F", "42"].iter().any(|class| code.starts_with(class)) => {
-            (ErrorKind::Permanent, "the server refused it; write one SELECT that only reads")
+            (ErrorKind::Permanent, "the server refused it", "write one SELECT that only reads")
         }
         _ => classify(code),
     }

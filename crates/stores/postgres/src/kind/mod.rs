@@ -22,8 +22,9 @@ use postrider_adapter::{
     AbortReason, Advice, Checklist, CodeGroups, DEMO_PREFIX, Declare, Examination, Finding,
     Location, MemberRows, Migration, OpenSource, Opening, ProbeRequest, Remover, RowCounter,
     ScratchSettings, ServerAdministration, SourceAdapter, TlsEndpoint, WorkFinder, Writer,
-    are_weaknesses_wanted, describe_if_public, wrap_raise, wrap_writer,
+    describe_if_public, wrap_raise, wrap_writer,
 };
+use postrider_core::store::AdviceScope;
 use postrider_core::{Error, GroupName, Notice, PollInterval, Position, Result};
 use postrider_postgres_session::{
     Connections, ReadCell, only_row, quote_identifier, quote_literal,
@@ -35,6 +36,7 @@ use self::checks::{examine_group, list_endpoints};
 pub use self::sleep::locate_outbox;
 pub use self::tool_script::format_tool_script;
 pub use self::unused_slots::list_unused_slots;
+use crate::append::append_in;
 use crate::size::Size;
 use crate::tables::{Database, Removal};
 use crate::{PayloadType, PostgresConfig, PostgresStore, SCHEMA_VERSION, codes, schema_sql};
@@ -99,7 +101,7 @@ impl SourceAdapter for FeedKind {
         Ok(Some(Arc::new(sleep::FeedWorkFinder::new(&PostgresConfig::read(section))?)))
     }
 
-    fn check_member_query(&self) -> Result<(), &'static str> {
+    fn check_member_query(&self) -> Result<()> {
         Ok(())
     }
 
@@ -117,9 +119,9 @@ impl SourceAdapter for FeedKind {
         let payload = read_given_payload(opening.section);
         let rows = Some(Arc::new(store.clone()) as _);
         let raise = wrap_raise(&store, |store, to| async move { store.raise_partitions(to).await });
-        let opened = wrap_store(store, opening, move |store| async move {
+        let opened = wrap_store(store, opening, move |store, scope| async move {
             let weaker = store.read_adopted_warnings(false).await?;
-            let mut advice = collect_advice(&store, weaker, payload).await?;
+            let mut advice = collect_advice(&store, weaker, payload, scope).await?;
             advice.attention.extend(store.find_deleted_rows().await?);
             advice.attention.extend(list_unused_slots(&store, &[]).await?);
             Ok(advice)
@@ -173,10 +175,10 @@ impl SourceAdapter for FeedKind {
     async fn open_writer(&self, section: &Section) -> Result<Writer> {
         let store = PostgresStore::open(PostgresConfig::read(section)).await?;
         Ok(wrap_writer(store, |store, events, ending| async move {
-            let outbox = store.outbox();
+            let names = store.inner.names.clone();
             let done = store.transaction(move |tx| {
                 Box::pin(async move {
-                    outbox.append(tx, &events).await?;
+                    append_in(tx, &names, &events).await?;
                     AbortReason::end(ending)
                 })
             });
@@ -262,7 +264,7 @@ pub fn list_url_advice(config: &PostgresConfig) -> Vec<Notice> {
 /// Like [`list_url_advice`], for a URL that the setting `key` holds.
 pub fn list_address_advice(config: &PostgresConfig, key: &str) -> Vec<Notice> {
     let Ok(address) = config.address() else { return Vec::new() };
-    let weak = config.describe_weak_tls().map(|text| codes::CONFIG_WEAK.notice(text));
+    let weak = config.find_weak_tls();
     let public = address.password_file().and_then(describe_if_public);
     let notices = weak.into_iter().chain(public).chain(address.ignored);
     notices.map(|notice| notice.prefixed(&format!("{key}: "))).collect()
@@ -277,7 +279,7 @@ pub fn describe_outbox(kind: &str, config: &PostgresConfig) -> String {
 pub fn wrap_store<F: Future<Output = Result<Advice>> + Send + 'static>(
     store: PostgresStore,
     opening: Opening<'_>,
-    advise: impl Fn(Arc<PostgresStore>) -> F + Send + Sync + 'static,
+    advise: impl Fn(Arc<PostgresStore>, AdviceScope) -> F + Send + Sync + 'static,
 ) -> OpenSource {
     let changes = Database(store.clone()).list_changes();
     let poll = PollInterval::default();
@@ -296,6 +298,7 @@ pub async fn collect_advice(
     store: &PostgresStore,
     mut weaker: Vec<Notice>,
     given: Option<PayloadType>,
+    scope: AdviceScope,
 ) -> Result<Advice> {
     if let Some(given) = given.filter(|given| *given != store.payload()) {
         let [given, has] = [given, store.payload()].map(|one| format!("{one:?}").to_lowercase());
@@ -303,7 +306,7 @@ pub async fn collect_advice(
             "[source] payload = {given:?} has no effect: the existing outbox keeps the type {has:?}"
         )));
     }
-    if are_weaknesses_wanted() {
+    if scope == AdviceScope::All {
         weaker.extend(store.list_weaknesses().await?);
         weaker.extend(store.list_shared_roles().await?);
         weaker.extend(store.list_silent_standbys().await?);
@@ -314,18 +317,5 @@ pub async fn collect_advice(
              checkpoints after both"
         ))
     }));
-    let mut attention = store.list_problems().await?;
-    add_upgrade_notes(store, &mut attention).await?;
-    Ok(Advice { attention, weaker })
-}
-
-/// Adds to `attention` the statements that an operator must run after an upgrade from schema
-/// version 12, if opening the store made that upgrade.
-pub async fn add_upgrade_notes(store: &PostgresStore, attention: &mut Vec<Notice>) -> Result<()> {
-    for note in Database(store.clone()).upgrade_notes().await? {
-        if attention.iter().all(|known| known.text != note.text) {
-            attention.push(note);
-        }
-    }
-    Ok(())
+    Ok(Advice { attention: store.list_problems().await?, weaker })
 }

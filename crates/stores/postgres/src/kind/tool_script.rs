@@ -3,14 +3,15 @@
 //!
 //! Invariant: the statement is atomic with or without a transaction around it. It skips the steps
 //! that the database has already had, leaves no setting changed, and has no character that a tool
-//! would take for a placeholder. It locks no outbox: see `pending_upgrade.rs`.
+//! would take for a placeholder. From the previous version, it locks no outbox that a relay has
+//! served.
 
 use postrider_adapter::Migration;
 use postrider_core::{Error, Result};
 
 use crate::config::PostgresConfig;
 use crate::names::Names;
-use crate::scripts::{self, BEFORE_REVOKE, SCHEMA_VERSION, Upgrade, VERSION};
+use crate::scripts::{self, FIRST_VERSION, SCHEMA_VERSION, Upgrade, VERSION};
 use crate::size::{HAS_ALL_FEATURES, Size};
 
 const ESCAPE_NOTE: &str = "-- Characters that tools would replace are escaped.";
@@ -73,11 +74,9 @@ pub(super) fn format_sized_script(
     let mut script = migration.format_heading("PostgreSQL", SCHEMA_VERSION)?;
     script.extend([ESCAPE_NOTE, " For a review, print it with --plain.\n", OPENING]);
     let from = i32::from(migration.from);
-    if (1..=BEFORE_REVOKE).contains(&from) {
-        return Err(Error::permanent(format!(
-            "an upgrade from version {from} does not fit into one transaction; run `postrider \
-             init` once"
-        )));
+    if (1..FIRST_VERSION).contains(&from) {
+        return Err(Error::permanent(format!("no script starts at version {from}"))
+            .with_remedy(format!("for the oldest schema, pass --from-version {FIRST_VERSION}")));
     }
     let names = Names::new(&config.schema, &config.outbox, config.payload);
     let is_full = size == Size::Full;
@@ -109,8 +108,8 @@ pub(super) fn format_sized_script(
     } else if from < VERSION {
         let steps =
             |Upgrade { always, features }| step(always) + &when(HAS_ALL_FEATURES, &step(features));
-        script += &when(IS_SCHEMA_DUE, &steps(scripts::upgrade_schema(&names, from, VERSION)));
-        script += &when(IS_OUTBOX_DUE, &steps(scripts::upgrade_outbox(&names, from, VERSION)));
+        script += &when(IS_SCHEMA_DUE, &steps(scripts::upgrade_schema(&names, from)));
+        script += &when(IS_OUTBOX_DUE, &steps(scripts::upgrade_outbox(&names, from)));
         script += &run(scripts::CHECK_OVERLOADS);
     }
     script.extend((from < VERSION).then(|| run(scripts::FINISH)));

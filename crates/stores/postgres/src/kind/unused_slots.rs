@@ -38,11 +38,13 @@ pub async fn list_unused_slots(store: &PostgresStore, own: &[String]) -> Result<
 fn describe_slot(row: &Row) -> Result<Notice> {
     let slot: &str = row.cell(0)?;
     let kept: &str = row.cell(1)?;
-    Ok(codes::SLOT_UNUSED.notice(format!(
+    let problem = format!(
         "replication slot {slot} has no reader and this source does not use it, so the server's \
-         log grows ({kept} so far); if another group, source or program needs the slot, start \
-         that reader, and only if none does, run this as a superuser or a role with REPLICATION: \
-         {};",
+         log grows ({kept} so far)"
+    );
+    Ok(codes::SLOT_UNUSED.notice(problem).with_remedy(format!(
+        "if another group, source or program needs the slot, start that reader, and only if none \
+         does, run this as a superuser or a role with REPLICATION: {};",
         format_drop_sql(slot)
     )))
 }

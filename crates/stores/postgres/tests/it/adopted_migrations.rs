@@ -199,10 +199,6 @@ async fn an_upgrade_frees_the_columns_and_changes_no_event(version: Version) {
 
     let follows = "the text of its key at follows the settings";
     assert!(query_value::<String>(&client, WARNINGS).await.contains(follows));
-    let notes = "SELECT ARRAY(SELECT n FROM postrider.list_upgrade_notes() AS n
-        WHERE n LIKE '%follows the settings%')";
-    let notes: Vec<String> = query_value(&client, notes).await;
-    assert!(matches!(&notes[..], [one] if one.contains(follows)), "{notes:?}");
 }
 
 async fn a_local_time_is_reported_until_its_zone_is_named(version: Version) {

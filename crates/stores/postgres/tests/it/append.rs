@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use postrider_app::Outbox;
 use postrider_core::OnDuplicate;
 use postrider_core::limits::MAX_APPEND_EVENTS;
 use postrider_core::*;
 use postrider_servers::postgres::Version;
-use postrider_store_postgres::{Outbox, PostgresConfig, PostgresStore};
+use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use tokio::task::JoinSet;
 use tokio_postgres::Client;
 use uuid::Uuid;
@@ -25,7 +26,7 @@ on_both_versions! {
     a_batch_of_many_keys_holds_up_its_own_keys_only
     a_transaction_in_the_wrong_state_is_reported
     too_many_events_are_refused_before_any_io
-    large_batches_go_in_parts
+    a_large_batch_arrives_whole
     sql_overloads_and_defaults
     a_refused_value_reads_as_a_sentence
 }
@@ -41,10 +42,10 @@ async fn a_batch_keeps_its_order_and_shows_with_the_commit_only(version: Version
     let events: Vec<NewEvent> =
         names.iter().enumerate().map(|(n, name)| event(&format!("k{}", n % 7), name)).collect();
     let tx = client.transaction().await.expect("begin");
-    fixture.store.outbox().append(&tx, &events[..1]).await.expect("append");
+    Outbox::new().append(&tx, &events[..1]).await.expect("append");
     tx.rollback().await.expect("roll back");
     let tx = client.transaction().await.expect("begin");
-    let ids = fixture.store.outbox().append(&tx, &events).await.expect("append");
+    let ids = Outbox::new().append(&tx, &events).await.expect("append");
     assert!(fixture.read_records(&p(0, 1)).await.is_empty());
     tx.commit().await.expect("commit");
     let records = fixture.read_records(&p(0, 1)).await;
@@ -58,10 +59,9 @@ async fn a_batch_keeps_its_order_and_shows_with_the_commit_only(version: Version
 async fn a_given_id_is_appended_once(version: Version) {
     let fixture = Fixture::new(version, 1).await;
     let mut client = fixture.connect().await;
-    let outbox = Outbox::default();
     let append = async |client: &mut Client, events: &[NewEvent], on_duplicate| {
         let tx = client.transaction().await.expect("begin");
-        let appended = outbox.append_with(&tx, events, on_duplicate).await;
+        let appended = Outbox::new().on_duplicate(on_duplicate).append(&tx, events).await;
         if appended.is_ok() {
             tx.commit().await.expect("commit");
         }
@@ -77,7 +77,7 @@ async fn a_given_id_is_appended_once(version: Version) {
         let error = append(&mut client, &events, OnDuplicate::Fail).await.expect_err("twice");
         assert_eq!(error.kind(), ErrorKind::Permanent);
         let id = events.last().and_then(NewEvent::id).expect("given");
-        assert!(error.to_string().contains(&format!("event {id} was appended before")), "{error}");
+        assert!(error.chain().contains(&format!("event {id} was appended before")), "{error}");
     }
     assert_eq!(fixture.read_records(&p(0, 1)).await.len(), 1, "nothing of a failed call stays");
     let events = [event_with_id("x", 1), event_with_id("y", 2), event_with_id("z", 2), fresh()];
@@ -95,7 +95,7 @@ async fn an_open_append_of_the_same_id_is_waited_for(version: Version) {
     let mut first = fixture.connect().await;
     let mut second = fixture.connect().await;
     let watch = fixture.connect().await;
-    let outbox = Outbox::default();
+    let outbox = Outbox::new();
     for (commits, kept) in [(false, true), (true, false)] {
         let id = 10 + u128::from(commits);
         let tx = first.transaction().await.expect("begin");
@@ -127,7 +127,7 @@ async fn keys_are_locked_until_the_end_and_only_those(version: Version) {
     let mut first = fixture.connect().await;
     let mut second = fixture.connect().await;
     let watch = fixture.connect().await;
-    let outbox = Outbox::default();
+    let outbox = Outbox::new();
     let tx = first.transaction().await.expect("begin");
     outbox.append(&tx, &[event("same", "1")]).await.expect("append");
     let other = second.transaction().await.expect("begin");
@@ -152,7 +152,7 @@ async fn keys_are_locked_until_the_end_and_only_those(version: Version) {
 async fn a_deadlock_of_keys_is_transient(version: Version) {
     let fixture = Fixture::new(version, 1).await;
     let watch = fixture.connect().await;
-    let outbox = Outbox::default();
+    let outbox = Outbox::new();
     let mut one_client = fixture.connect().await;
     let mut two_client = fixture.connect().await;
     let first = one_client.transaction().await.expect("begin");
@@ -170,7 +170,7 @@ async fn a_deadlock_of_keys_is_transient(version: Version) {
         both => panic!("the server ends exactly one: {both:?}"),
     };
     assert_eq!(error.kind(), ErrorKind::Transient, "{error:?}");
-    assert!(error.to_string().contains("retry the whole transaction"), "{error}");
+    assert!(error.chain().contains("deadlock detected"), "{error}");
 }
 
 async fn a_batch_of_many_keys_holds_up_its_own_keys_only(version: Version) {
@@ -178,7 +178,7 @@ async fn a_batch_of_many_keys_holds_up_its_own_keys_only(version: Version) {
     let mut first = fixture.connect().await;
     let mut second = fixture.connect().await;
     let watch = fixture.connect().await;
-    let outbox = Outbox::default();
+    let outbox = Outbox::new();
     let locks = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'
         AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
     let many: Vec<_> = (0..1_500).map(|n| event(&format!("k{n}"), "x")).collect();
@@ -208,24 +208,22 @@ async fn a_batch_of_many_keys_holds_up_its_own_keys_only(version: Version) {
 async fn a_transaction_in_the_wrong_state_is_reported(version: Version) {
     let fixture = Fixture::new(version, 1).await;
     let mut client = fixture.connect().await;
-    let outbox = Outbox::default();
+    let outbox = Outbox::new();
     let events = [event("a", "1"), event("b", "2")];
     let tx = client.build_transaction().read_only(true).start().await.expect("begin");
     let error = outbox.append(&tx, &events[..1]).await.expect_err("READ ONLY");
     assert_eq!(error.kind(), ErrorKind::Permanent, "{error:?}");
-    assert!(error.to_string().contains("begin it READ WRITE"), "{error}");
+    assert!(error.to_string().contains("a transaction that may write"), "{error}");
     let error = outbox.append(&tx, &events).await.expect_err("failed before");
     assert_eq!(error.kind(), ErrorKind::Permanent, "{error:?}");
-    assert!(error.to_string().contains("roll it back and retry it"), "{error}");
+    assert!(error.to_string().contains("no statement has failed"), "{error}");
     drop(tx);
-    let elsewhere = Outbox::new("nowhere", "outbox").expect("a name");
+    let elsewhere = Outbox::new().schema("nowhere");
     let tx = client.transaction().await.expect("begin");
     let error = elsewhere.append(&tx, &events).await.expect_err("no schema");
     assert_eq!(error.kind(), ErrorKind::Permanent, "{error:?}");
-    assert!(error.to_string().contains("postrider init"), "{error}");
+    assert!(error.to_string().contains("Postrider's migration"), "{error}");
     drop(tx);
-    assert!(Outbox::new("a\nb", "outbox").is_err());
-    assert!(Outbox::new("$a$", "outbox").is_err());
     // A savepoint undoes a failed append alone.
     let mut tx = client.transaction().await.expect("begin");
     outbox.append(&tx, &[event_with_id("a", 7)]).await.expect("append");
@@ -241,15 +239,15 @@ async fn too_many_events_are_refused_before_any_io(version: Version) {
     let mut client = fixture.connect().await;
     let many = vec![event("k", "1"); MAX_APPEND_EVENTS + 1];
     let tx = client.transaction().await.expect("begin");
-    let error = Outbox::default().append(&tx, &many).await.expect_err("too many");
+    let error = Outbox::new().append(&tx, &many).await.expect_err("too many");
     assert_eq!(error.kind(), ErrorKind::Permanent);
     assert!(error.to_string().contains("100001 events"), "{error}");
     // The transaction goes on: nothing was sent.
-    assert_eq!(Outbox::default().append(&tx, &[]).await.expect("nothing to do"), []);
+    assert_eq!(Outbox::new().append(&tx, &[]).await.expect("nothing to do"), []);
     tx.query_one("SELECT 1", &[]).await.expect("goes on");
 }
 
-async fn large_batches_go_in_parts(version: Version) {
+async fn a_large_batch_arrives_whole(version: Version) {
     let fixture = Fixture::new(version, 1).await;
     let mut client = fixture.connect().await;
     let large = |fill: u8| {
@@ -258,7 +256,7 @@ async fn large_batches_go_in_parts(version: Version) {
     };
     let events: Vec<NewEvent> = (0..5).map(large).collect();
     let tx = client.transaction().await.expect("begin");
-    let ids = Outbox::default().append(&tx, &events).await.expect("append");
+    let ids = Outbox::new().append(&tx, &events).await.expect("append");
     tx.commit().await.expect("commit");
     let records = fixture.read_records(&p(0, 1)).await;
     assert_eq!(records.iter().map(|r| r.event.id()).collect::<Vec<_>>(), ids);
@@ -410,7 +408,7 @@ async fn calls_that_lock_many_keys_never_wait_in_a_circle() {
                 if writer % 2 == 1 {
                     events.reverse();
                 }
-                Outbox::default().append(&tx, &events).await.expect("no deadlock");
+                Outbox::new().append(&tx, &events).await.expect("no deadlock");
                 tx.commit().await.expect("commit");
             }
         });
@@ -427,7 +425,7 @@ async fn a_bulk_that_waits_for_an_open_transaction_holds_up_nobody_else() {
     let append = "SELECT postrider.append('open', 't', 'T', 'x'::text)";
     open.batch_execute(&format!("BEGIN; {append}")).await.expect("appended");
     let url = fixture.database.url();
-    let outbox = fixture.store.outbox();
+    let outbox = Outbox::new();
     let bulk: Vec<_> = (0..1_500).map(|n| event(&format!("k{n}"), "x")).collect();
     let bulk = tokio::spawn(async move {
         let mut client = open_session(&url).await;
@@ -453,56 +451,4 @@ async fn a_bulk_that_waits_for_an_open_transaction_holds_up_nobody_else() {
     open.batch_execute("COMMIT").await.expect("committed");
     let ids = tokio::time::timeout(in_time, bulk).await.expect("in time").expect("no panic");
     assert_eq!(ids.expect("appended").len(), 1_500);
-}
-
-#[cfg(feature = "sqlx")]
-mod with_sqlx {
-    use sqlx::{Connection as _, PgConnection};
-
-    use super::*;
-
-    on_both_versions! {
-        a_transaction_of_sqlx_appends_alike
-    }
-
-    async fn a_transaction_of_sqlx_appends_alike(version: Version) {
-        let fixture = Fixture::new(version, 1).await;
-        let mut connection = PgConnection::connect(&fixture.database.url()).await.expect("connect");
-        let outbox = Outbox::default();
-        let mut tx = connection.begin().await.expect("begin");
-        outbox.append(&mut tx, &[event("a", "0")]).await.expect("append");
-        tx.rollback().await.expect("roll back");
-        let mut tx = connection.begin().await.expect("begin");
-        let events = [event("a", "1"), event("b", "2")];
-        let mut ids = outbox.append(&mut tx, &events).await.expect("append");
-        ids.extend(outbox.append(&mut tx, &[event_with_id("c", 3)]).await.expect("append"));
-        tx.commit().await.expect("commit");
-        // A connection will do, too.
-        ids.extend(outbox.append(&mut connection, &[event("d", "4")]).await.expect("append"));
-        let records = fixture.read_records(&p(0, 1)).await;
-        assert_eq!(records.iter().map(|r| r.event.id()).collect::<Vec<_>>(), ids);
-        let mut tx = connection.begin().await.expect("begin");
-        let error = outbox.append(&mut tx, &[event_with_id("c", 3)]).await.expect_err("twice");
-        assert_eq!(error.kind(), ErrorKind::Permanent);
-        assert!(error.to_string().contains("was appended before"), "{error}");
-        let error = outbox.append(&mut tx, &[event_with_id("c", 4)]).await.expect_err("failed");
-        assert!(error.to_string().contains("roll it back"), "{error}");
-        drop(tx);
-        let mut tx = connection.begin().await.expect("begin");
-        let twice = [event_with_id("c", 3), event_with_id("e", 5)];
-        outbox.append_with(&mut tx, &twice, OnDuplicate::Ignore).await.expect("append");
-        tx.commit().await.expect("commit");
-        // More than one statement, outside a transaction: all or nothing.
-        let octets = ContentType::new("application/octet-stream").expect("valid");
-        let large = |n: u128| {
-            let id = EventId::from_uuid(Uuid::from_u128(n));
-            let payload = vec![1_u8; 15 << 20];
-            builder("k").id(id).payload(octets.clone(), payload).build().expect("valid")
-        };
-        let batch = [large(20), large(21), large(22), large(3)];
-        outbox.append(&mut connection, &batch).await.expect_err("the last one is known");
-        assert_eq!(fixture.read_records(&p(0, 1)).await.len(), 5);
-        outbox.append(&mut connection, &batch[..3]).await.expect("append");
-        assert_eq!(fixture.read_records(&p(0, 1)).await.len(), 8);
-    }
 }

@@ -7,6 +7,16 @@ use postrider_store_postgres::{PayloadType, PostgresConfig, PostgresStore};
 use crate::roles::{Role, grant};
 use crate::support::create_database;
 
+/// Each release, with the version of its schema.
+pub(crate) const RELEASES: [(&str, u16); 6] = [
+    ("e951e3c", 12),
+    ("1516d68", 19),
+    ("b25f9ff", 20),
+    ("4f29d04", 21),
+    ("7d17aac", 22),
+    ("bf56379", 23),
+];
+
 /// Returns a line for each object in the schema `postrider`, and for each right on one.
 pub(crate) fn describe(database: &Database) -> String {
     database.psql(include_str!("sql/catalogue.sql")).expect("describe")
@@ -36,7 +46,7 @@ const OWN_OUTBOXES: &str = "SELECT * FROM postrider.list_built_outboxes() WHERE 
 
 #[tokio::test]
 async fn an_upgrade_from_each_release_equals_a_new_installation() {
-    for release in ["e951e3c", "1516d68", "b25f9ff", "4f29d04", "7d17aac"] {
+    for (release, _) in RELEASES {
         let database = create_database(Version::V15).await;
         database.psql(&dumps::read_postgres(release)).expect("restore");
         let parts = ["writer", "reader", "relay", "documents", "inbox"];

@@ -19,7 +19,7 @@ async fn plan_round(fixture: &Fixture) -> Vec<Advance> {
     for index in 0..3 {
         let lease = Arc::new(fixture.acquire(&p(index, 3), "one").await);
         fixture.store.advance(&lease, &consumer("sink"), &heads[0], tally).await.expect("moved");
-        round.push(Advance { lease, to: heads[1].clone(), tally, filtered: 0 });
+        round.push(Advance { lease, to: heads[1].clone(), tally });
     }
     round
 }

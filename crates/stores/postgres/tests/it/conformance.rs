@@ -8,16 +8,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::BoxFuture;
+use postrider_app::Outbox;
 use postrider_conformance::store::inbox::{Delivery, HandlerError};
 use postrider_conformance::store::{
     PositionTime, PruneUnit, StoreFeatures, StoreHarness, Support, WriterConcurrency,
 };
-use postrider_core::{
-    ConsumerName, EventId, Feed, Handled, InboxOptions, NewEvent, OnDuplicate, PartitionId, Result,
-    Timestamp,
-};
+use postrider_core::{EventId, Feed, Handled, NewEvent, OnDuplicate, PartitionId, Result};
 use postrider_servers::postgres::Version;
-use postrider_store_postgres::{PostgresConfig, PostgresInbox, PostgresStore, postgres_error};
+use postrider_store_postgres::{PostgresConfig, PostgresStore, postgres_error};
 use tokio::sync::{mpsc, oneshot};
 use tokio_postgres::{Client, Transaction};
 
@@ -89,9 +87,6 @@ pub(crate) struct PostgresHarness<const VERSION: u32, const IS_FULL: bool = true
 impl<const VERSION: u32, const IS_FULL: bool> StoreHarness for PostgresHarness<VERSION, IS_FULL> {
     type Store = PostgresStore;
     type Transaction = OpenTransaction;
-    const REQUIRES_OPTIONAL: bool = true;
-    const MOVES_CHECKPOINTS_TOGETHER: bool = true;
-
     async fn fresh(partitions: u32) -> Self {
         let version = Version::ALL.into_iter().find(|version| version.major() == VERSION);
         let database = create_database(version.expect("one that is installed")).await;
@@ -131,7 +126,7 @@ impl<const VERSION: u32, const IS_FULL: bool> StoreHarness for PostgresHarness<V
         open: &mut OpenTransaction,
         events: &[NewEvent],
     ) -> Result<Vec<EventId>> {
-        let outbox = self.0.store.outbox();
+        let outbox = Outbox::new();
         let events = events.to_vec();
         open.run(move |tx| Box::pin(async move { outbox.append(tx, &events).await })).await
     }
@@ -141,45 +136,43 @@ impl<const VERSION: u32, const IS_FULL: bool> StoreHarness for PostgresHarness<V
         open: &mut OpenTransaction,
         events: &[NewEvent],
     ) -> Result<Vec<EventId>> {
-        let outbox = self.0.store.outbox();
+        let outbox = Outbox::new();
         let events = events.to_vec();
         open.run(move |tx| {
-            Box::pin(async move { outbox.append_with(tx, &events, OnDuplicate::Ignore).await })
+            Box::pin(
+                async move { outbox.on_duplicate(OnDuplicate::Ignore).append(tx, &events).await },
+            )
         })
         .await
     }
 
     async fn cancel(&self, open: &mut OpenTransaction, id: EventId) -> Result<bool> {
-        let outbox = self.0.store.outbox();
+        let outbox = Outbox::new();
         open.run(move |tx| Box::pin(async move { outbox.cancel(tx, id).await })).await
     }
 
     async fn handle_delivery(&self, delivery: Delivery) -> Result<Handled<u64>, HandlerError> {
-        let inbox = PostgresInbox::new(self.0.store.clone(), InboxOptions::default())?;
-        let outbox = self.0.store.outbox();
-        let handled = inbox.handle(&delivery.consumer, delivery.id, move |tx| {
+        let Delivery { consumer, id, effect, outcome, .. } = delivery;
+        let handled = self.0.store.transaction(move |tx| {
             Box::pin(async move {
-                outbox.append(tx, &[delivery.effect]).await?;
-                delivery.outcome
+                let outbox = Outbox::new();
+                if !outbox.first_time(tx, consumer.as_str(), id).await? {
+                    return Ok(Handled::Before);
+                }
+                outbox.append(tx, &[effect]).await?;
+                outcome.map(Handled::Now)
             })
         });
         handled.await
     }
 
     async fn note_delivery(&self, open: &mut OpenTransaction, delivery: Delivery) -> Result<bool> {
-        let outbox = self.0.store.outbox();
+        let outbox = Outbox::new();
         let Delivery { consumer, id, .. } = delivery;
-        open.run(move |tx| Box::pin(async move { outbox.first_time(tx, &consumer, id).await }))
-            .await
-    }
-
-    async fn prune_inbox(
-        &self,
-        options: InboxOptions,
-        consumer: &ConsumerName,
-        oldest: Option<Timestamp>,
-    ) -> Result<u64> {
-        PostgresInbox::new(self.0.store.clone(), options)?.prune(consumer, oldest, 10).await
+        open.run(move |tx| {
+            Box::pin(async move { outbox.first_time(tx, consumer.as_str(), id).await })
+        })
+        .await
     }
 
     async fn write_row(&self, open: &mut OpenTransaction, id: &str, value: &str) {
@@ -222,7 +215,10 @@ impl<const VERSION: u32, const IS_FULL: bool> StoreHarness for PostgresHarness<V
 
 mod on_15 {
     type Harness = super::PostgresHarness<15>;
-    postrider_conformance::store_suite!(Harness);
+    postrider_conformance::store_suite!(
+        Harness,
+        an_id_outlives_every_redelivery = "postrider-app prunes its inbox by age alone",
+    );
     postrider_conformance::source_suite!(postrider_conformance::source::FeedHarness<Harness>);
 }
 
@@ -270,6 +266,9 @@ mod on_18 {
     use postrider_conformance::source::FeedHarness;
 
     type Harness = super::PostgresHarness<18>;
-    postrider_conformance::store_suite! { #[ignore = "matrix"] Harness }
+    postrider_conformance::store_suite! {
+        #[ignore = "matrix"] Harness,
+        an_id_outlives_every_redelivery = "postrider-app prunes its inbox by age alone",
+    }
     postrider_conformance::source_suite! { #[ignore = "matrix"] FeedHarness<Harness> }
 }

@@ -310,7 +310,7 @@ async fn only_the_owner_upgrades_and_init_reports_it() {
     let error = PostgresStore::open(config(&relay.url(), "outbox")).await.expect_err("no owner");
     assert!(error.to_string().ends_with("`postrider init` as role \"postgres\""), "{error}");
     let changes = list_changes(&init(&database.url(), "outbox").await);
-    assert_eq!(changes.lines().next(), Some("upgraded the tables from version 19 to 23"));
+    assert_eq!(changes.lines().next(), Some("upgraded the tables from version 19 to 24"));
     assert_eq!(list_changes(&init(&relay.url(), "outbox").await), "");
 
     let store = init(&copy.url(), "outbox").await;

@@ -4,9 +4,9 @@
 
 use postrider_core::{Error, ErrorKind, Result};
 use postrider_servers::postgres::Version;
-use postrider_store_postgres::{Outbox, postgres_error};
+use postrider_store_postgres::{PostgresConfig, PostgresStore, postgres_error};
 
-use crate::support::{Fixture, event, on_both_versions, open_session};
+use crate::support::{Fixture, on_both_versions, open_session};
 
 on_both_versions! {
     an_own_statement_of_the_application_is_not_answered_with_postriders_remedies
@@ -56,11 +56,9 @@ async fn an_own_statement_of_the_application_is_not_answered_with_postriders_rem
     let text = postgres_error("read the orders", error).to_string();
     assert!(text.contains("lacks a privilege") && !text.contains("grant_relay"), "{text}");
     // Postrider's own statements still say what to do about them.
-    let mut client = client;
-    let tx = client.transaction().await.expect("begin");
-    let error = Outbox::default().append(&tx, &[event("k", "1")]).await.expect_err("refused");
+    let config = PostgresConfig::new(fixture.database.url_as(&role, None));
+    let error = PostgresStore::open(config).await.expect_err("refused");
     assert!(error.to_string().contains("Roles in docs/stores/postgres.md"), "{error}");
-    drop(tx);
     drop(client);
     fixture.database.psql(&format!("DROP ROLE {role}")).expect("dropped");
 }
@@ -86,4 +84,13 @@ async fn what_has_to_come_first_is_said_and_not_tried_again(version: Version) {
         let error = expect_error(&fixture, sql).await;
         assert!(error.to_string().contains(says), "{sql}: {error}");
     }
+}
+
+#[tokio::test]
+async fn a_transaction_that_ignores_an_error_fails() {
+    let fixture = Fixture::new(Version::V15, 1).await;
+    let ignores = fixture.store.transaction(|tx| {
+        Box::pin(async { Ok::<_, Error>(tx.batch_execute("SELECT 1 / 0").await.is_ok()) })
+    });
+    ignores.await.expect_err("nothing is committed");
 }

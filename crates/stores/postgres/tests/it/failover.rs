@@ -16,7 +16,7 @@ use postrider_store_postgres::{PostgresConfig, PostgresStore};
 
 use crate::connections::{open, query_text};
 use crate::pooler::append;
-use crate::support::{detach_standby, wait_for_standby};
+use crate::support::{detach_standby, renew, wait_for_standby};
 use crate::withheld::WITHHOLD;
 
 /// For what comes at once but for a busy machine.
@@ -129,11 +129,11 @@ impl RelayState {
         assert!(fenced.to_string().contains(change), "{fenced:?}");
         let fenced = wait_for_lasting_error(|| self.read(lost)).await;
         assert_eq!(fenced.kind(), ErrorKind::Fenced, "{fenced:?}");
-        let renewed = self.store.renew(&[&self.lease], TTL).await.expect("renew");
+        let renewed = renew(&self.store, &[&self.lease]).await.expect("renew");
         assert_eq!(renewed, [Renewal::Lost]);
         // It steps down, acquires anew, and begins from the checkpoint that is there.
         self.lease = acquire(&self.store).await;
-        let renewed = self.store.renew(&[&self.lease], TTL).await.expect("renew");
+        let renewed = renew(&self.store, &[&self.lease]).await.expect("renew");
         assert_eq!(renewed, [Renewal::Renewed]);
         let found = self.store.checkpoint(&self.consumer, &self.partition).await.expect("read");
         assert_eq!(&found.expect("a checkpoint").position, kept);

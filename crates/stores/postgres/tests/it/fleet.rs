@@ -19,7 +19,7 @@ use postrider_store_postgres::kind::FeedKind;
 use crate::copies::{dump, open, run_cleanly};
 use crate::roles::{Role, grant};
 use crate::support::{
-    Fixture, TTL, consumer, create_database, event, group, on_both_versions, p, query_value,
+    Fixture, consumer, create_database, event, group, on_both_versions, p, query_value, renew,
 };
 
 on_both_versions! {
@@ -79,7 +79,9 @@ async fn a_relays_role_finds_every_event_and_writes_nothing(version: Version) {
     let [actor, verb, detail, reason] = ["operator", "pause", "", ""].map(str::to_owned);
     let action = Action { actor, verb, detail, reason };
     let pause = [Control::Pause { sink: consumer("sink"), partition: None }];
-    <dyn History>::record(&fixture.store, action, &|_| false, &pause).await.expect("paused");
+    <dyn History>::record(&fixture.store, action, serde_json::Value::Null, &|_| false, &pause)
+        .await
+        .expect("paused");
     let found = find(&finder).await;
     assert_eq!((found.can_deliver(), found.history), (false, 1));
 }
@@ -216,7 +218,7 @@ async fn a_renewal_passes_the_calls_that_wait_for_a_small_pool() {
         done.set(done.get() + 1);
     });
     let renewal = async {
-        fixture.store.renew(&[&lease], TTL).await.unwrap();
+        renew(&fixture.store, &[&lease]).await.unwrap();
         done.get()
     };
     let (_, before) = tokio::join!(futures_util::future::join_all(others), renewal);

@@ -40,8 +40,7 @@ const SECTIONS: &[(&str, &str)] = &[
     ),
     (
         "Administer an outbox",
-        "grant_writer revoke_ungranted allow list_upgrade_notes raise_partitions renumber \
-         check_settings",
+        "grant_writer revoke_ungranted allow raise_partitions renumber check_settings",
     ),
 ];
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use postrider_app::Outbox;
 use postrider_core::*;
 use postrider_servers::postgres::Version;
 use postrider_store_postgres::tables::Removal;
@@ -108,7 +109,8 @@ async fn roles_from_before_the_upgrade_cancel_their_own_events_and_move_them() {
     grant(&database, "grant_writer", &writer.name);
     grant(&database, "grant_writer", &other.name);
     grant(&database, "grant_relay", &relay.name);
-    let outbox = crate::copies::init(&database.url(), "outbox").await.outbox();
+    crate::copies::init(&database.url(), "outbox").await;
+    let outbox = Outbox::new();
     let due = builder("k").not_before(Timestamp::from_millis(1)).build().expect("valid");
     let mut client = writer.connect().await;
     let tx = client.transaction().await.expect("begun");
@@ -120,7 +122,7 @@ async fn roles_from_before_the_upgrade_cancel_their_own_events_and_move_them() {
     let mut client = other.connect().await;
     let tx = client.transaction().await.expect("begun");
     let refusal = outbox.cancel(&tx, ids[2]).await.expect_err("not its event");
-    assert!(refusal.to_string().contains("shared_ids"), "{refusal}");
+    assert!(refusal.chain().contains("shared_ids"), "{refusal}");
     tx.rollback().await.expect("rolled back");
 
     let store = open(&relay.url(), "outbox").await.expect("opened");
@@ -189,23 +191,21 @@ async fn a_move_and_a_cancel_read_no_other_waiting_event() {
     assert!(fixture.store.count_later().await.expect("counted").waiting >= 10_500);
 }
 
-#[cfg(feature = "sqlx")]
 #[tokio::test]
-async fn sqlx_appends_for_later_and_cancels() {
-    use sqlx::Connection as _;
-
+async fn an_event_for_the_latest_time_is_found_and_cancelled_once() {
     let fixture = Fixture::new(Version::V18, 1).await;
-    let mut client = sqlx::PgConnection::connect(&fixture.database.url()).await.expect("connected");
+    let mut client = fixture.connect().await;
     let time = Timestamp::from_millis(limits::MAX_NOT_BEFORE_MS);
     let events = [builder("k").not_before(time).build().expect("valid"), event("k", "1")];
-    let outbox = fixture.store.outbox();
     for count in [1, 2] {
-        let id = outbox.append(&mut client, &events[..count]).await.expect("appended")[0];
+        let id = fixture.append(events[..count].to_vec()).await[0];
         let found = fixture.store.find_later(id).await.expect("read");
         assert_eq!(found.map(|event| event.not_before), Some(time));
+        let tx = client.transaction().await.expect("begun");
         for expected in [true, false] {
-            assert_eq!(outbox.cancel(&mut client, id).await.expect("answered"), expected);
+            assert_eq!(Outbox::new().cancel(&tx, id).await.expect("answered"), expected);
         }
+        tx.commit().await.expect("committed");
     }
     assert_eq!(payloads(&fixture.read_records(&p(0, 1)).await), ["1"]);
 }

@@ -44,10 +44,10 @@ impl LeaseFixture {
         let store = &fixture.store;
         let me = consumer("sink");
         store.park(&lease, &me, &[parked_dead_letter(&records[0])]).await.expect("parked");
-        let tally = Tally { published: 0, parked: 1 };
+        let tally = Tally { published: 0, parked: 1, filtered: 0 };
         store.advance(&lease, &me, &records[0].position, tally).await.expect("moved");
         store.requeue(&DeadLetterFilter::default()).await.expect("requeued");
-        let letter = store.released(&me, &p(0, 1), ALL).await.expect("readable")[0].id;
+        let letter = store.released(&me, &p(0, 1), None, ALL).await.expect("readable")[0].id;
         tokio::time::sleep(SHORT).await;
         Self { fixture, lease, record: records[1].clone(), letter }
     }
@@ -69,6 +69,7 @@ fn parked_dead_letter(record: &Record) -> NewDeadLetter {
         state: DeadLetterState::Parked,
         reason: "no\0".into(),
         attempts: 1,
+        log: AttemptLog::default(),
     }
 }
 
@@ -77,7 +78,7 @@ type Write = for<'a> fn(&'a PostgresStore, &'a LeaseFixture) -> BoxFuture<'a, Re
 /// Every write under a lease.
 const WRITES: [Write; 5] = [
     |store, setup| {
-        let tally = Tally { published: 1, parked: 0 };
+        let tally = Tally { published: 1, parked: 0, filtered: 0 };
         Box::pin(async move {
             store.advance(&setup.lease, &consumer("sink"), &setup.record.position, tally).await
         })
@@ -95,14 +96,23 @@ const WRITES: [Write; 5] = [
         })
     },
     |store, setup| {
-        Box::pin(
-            async move { store.resolve(&setup.lease, &consumer("sink"), &[setup.letter]).await },
-        )
+        Box::pin(async move {
+            store
+                .resolve(
+                    &setup.lease,
+                    &consumer("sink"),
+                    &[setup.letter],
+                    store::CountedBy::Removal,
+                )
+                .await
+        })
     },
     |store, setup| {
         Box::pin(async move {
             let state = DeadLetterState::Parked;
-            store.refuse(&setup.lease, setup.letter, state, "again", 1).await
+            store
+                .refuse(&setup.lease, setup.letter, state, "again", 1, &AttemptLog::default())
+                .await
         })
     },
 ];
@@ -145,7 +155,7 @@ async fn a_take_over_waits_for_a_write_that_is_under_way(version: Version) {
         .batch_execute("BEGIN; SELECT FROM postrider.checkpoint FOR UPDATE")
         .await
         .expect("held");
-    let tally = Tally { published: 1, parked: 0 };
+    let tally = Tally { published: 1, parked: 0, filtered: 0 };
     let write = store.advance(&setup.lease, &me, &setup.record.position, tally);
     let then = async {
         wait_for_lock_waiter(&watcher).await;
@@ -183,7 +193,7 @@ async fn a_renewal_does_not_wait_for_pruning(version: Version) {
     let policy = RetentionPolicy { keep: Duration::ZERO, batch: 1_000, dry_run: false };
     let renew = async {
         wait_for_lock_waiter(&watcher).await;
-        let renewed = store.renew(&[&lease], TTL).await;
+        let renewed = renew(&store, &[&lease]).await;
         session.batch_execute("COMMIT").await.expect("let go");
         renewed
     };
@@ -232,7 +242,7 @@ async fn a_checkpoint_of_a_tick_that_is_gone_is_fenced(version: Version) {
     let store = &fixture.store;
     let me = consumer("sink");
     let lease = fixture.acquire(&p(0, 1), "one").await;
-    let one_more = Tally { published: 1, parked: 0 };
+    let one_more = Tally { published: 1, parked: 0, filtered: 0 };
     store.advance(&lease, &me, &Position::START, Tally::default()).await.expect("the start");
     let time = Position::from(ulid::Ulid::from_time(Timestamp::from_millis(1_000)));
     store.advance(&lease, &me, &time, Tally::default()).await.expect("a plain time");
@@ -284,13 +294,13 @@ async fn renewing_keeps_the_relay_itself_alive_and_never_brings_it_back(version:
     store.join(&group(), &me, SHORT).await.expect("joined");
     let leases = [fixture.acquire(&p(0, 2), "me").await, fixture.acquire(&p(1, 2), "me").await];
     let asked = [&leases[0], &leases[1]];
-    let renewed = store.renew(&asked, TTL).await.expect("an answer");
+    let renewed = renew(&store, &asked).await.expect("an answer");
     assert_eq!(renewed, [Renewal::Renewed; 2]);
     tokio::time::sleep(SHORT).await;
     let members = store.join(&group(), &other, TTL).await.expect("joined");
     assert_eq!(members, [me.clone(), other.clone()]);
     store.leave(&group(), &me).await.expect("left");
-    store.renew(&asked, TTL).await.expect("it still drains");
+    renew(&store, &asked).await.expect("it still drains");
     assert_eq!(store.join(&group(), &other, TTL).await.expect("joined"), [other]);
 }
 

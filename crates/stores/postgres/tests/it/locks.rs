@@ -2,12 +2,15 @@
 
 use std::time::Duration;
 
+use postrider_app::Outbox;
 use postrider_core::*;
 use postrider_servers::postgres::{Options, Version};
-use postrider_store_postgres::{Outbox, PostgresConfig, PostgresStore};
+use postrider_store_postgres::{PostgresConfig, PostgresStore};
 
 use crate::roles::{Role, grant};
-use crate::support::{Fixture, LIMIT, event, on_both_versions, open_session, p, query_value};
+use crate::support::{
+    Fixture, LIMIT, event, on_both_versions, open_session, p, query_value, save_events,
+};
 
 on_both_versions! {
     a_full_lock_table_is_reported_with_a_remedy
@@ -44,8 +47,8 @@ async fn a_stranger_stops_no_tick_and_is_named_when_it_locks_a_key(version: Vers
     let events = [event("held", "2"), event("k", "3")];
     for events in [&events[..1], &events[..]] {
         let tx = client.transaction().await.expect("begin");
-        let error = Outbox::default().append(&tx, events).await.expect_err("locked");
-        assert!(error.is_retryable() && error.to_string().contains(&remedy), "{error}");
+        let error = Outbox::new().append(&tx, events).await.expect_err("locked");
+        assert!(error.is_retryable() && error.chain().contains(&remedy), "{error}");
     }
     client.batch_execute("BEGIN; SELECT postrider.outbox_lock_keys('{k}')").await.expect("lock");
     let warnings = fixture.store.warnings().await.expect("look");
@@ -123,18 +126,14 @@ async fn a_full_lock_table_is_reported_with_a_remedy(version: Version) {
     let server = server.await.expect("it does not panic").expect("a server");
     let database = server.create_database().expect("a database");
     let store = PostgresStore::open(PostgresConfig::new(database.url()).partitions(1)).await;
-    let outbox = store.expect("open").outbox();
-    let mut client = open_session(&database.url()).await;
+    let store = store.expect("open");
+    let events: Vec<NewEvent> = (0..99).map(|n| event(&format!("k{n}"), "{}")).collect();
     let other = open_session(&database.url()).await;
     let lock_all = "SELECT pg_advisory_lock(n) FROM generate_series(1, 1000000) AS n";
     other.batch_execute(lock_all).await.expect_err("no server holds as many");
-    let events: Vec<NewEvent> = (0..100).map(|n| event(&format!("k{n}"), "{}")).collect();
-    let tx = client.transaction().await.expect("begin");
-    let error = outbox.append(&tx, &events).await.expect_err("no lock is left");
+    let error = save_events(&store, &events).await.expect_err("no lock is left");
     assert_eq!(error.kind(), ErrorKind::Transient);
     assert!(error.to_string().contains("raise max_locks_per_transaction"), "{error}");
-    tx.rollback().await.expect("rollback");
     other.batch_execute("SELECT pg_advisory_unlock_all()").await.expect("unlock");
-    let tx = client.transaction().await.expect("begin");
-    outbox.append(&tx, &events).await.expect("there is room again");
+    save_events(&store, &events).await.expect("there is room again");
 }

@@ -32,8 +32,6 @@ mod fleet;
 mod function_pages;
 mod hostile;
 mod hostile_names;
-#[cfg(feature = "sqlx")]
-mod inbox;
 mod later;
 mod leases;
 mod locks;
@@ -59,6 +57,7 @@ mod settings;
 mod shadows;
 mod support;
 mod table_trust;
+#[cfg(feature = "kind")]
 mod taken_names;
 mod ticks;
 mod tls;

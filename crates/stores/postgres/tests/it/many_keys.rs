@@ -1,11 +1,8 @@
 //! A transaction may append for any number of keys, and still locks exactly those.
 
-use std::time::Duration;
-
 use futures_util::future::join_all;
-use postrider_core::{Retention, RetentionPolicy};
+use postrider_app::Outbox;
 use postrider_servers::postgres::Version;
-use postrider_store_postgres::Outbox;
 use rand::rngs::StdRng;
 use rand::seq::index::sample;
 use rand::{RngExt, SeedableRng};
@@ -22,7 +19,7 @@ on_both_versions! {
     transactions_of_twenty_thousand_keys_never_wait
     shared_keys_are_stored_in_the_order_of_the_commits
     a_busy_key_leaves_no_row_versions_beside_a_load
-    no_row_is_committed_and_those_of_version_21_go
+    no_row_is_committed_and_a_leftover_row_stops_no_append
     an_old_snapshot_beside_a_load_fails_no_append
     repeated_keys_count_once
     a_timeout_names_no_waiter
@@ -194,7 +191,7 @@ async fn a_busy_key_leaves_no_row_versions_beside_a_load(version: Version) {
     assert_eq!(size, 8_192);
 }
 
-async fn no_row_is_committed_and_those_of_version_21_go(version: Version) {
+async fn no_row_is_committed_and_a_leftover_row_stops_no_append(version: Version) {
     let fixture = Fixture::new(version, 1).await;
     let [bulk, other] = [fixture.connect().await, fixture.connect().await];
     let count = "SELECT count(*) FROM postrider.key_lock";
@@ -207,9 +204,6 @@ async fn no_row_is_committed_and_those_of_version_21_go(version: Version) {
     run(&other, &append("b1", "")).await;
     run(&bulk, &format!("{}; COMMIT", append("b2", ""))).await;
     assert_eq!(query_value::<i64>(&other, count).await, 1);
-    let policy = RetentionPolicy { keep: Duration::ZERO, batch: 1_000, dry_run: false };
-    fixture.store.prune(None, &policy).await.expect("prune");
-    assert_eq!(query_value::<i64>(&other, count).await, 0);
 }
 
 async fn an_old_snapshot_beside_a_load_fails_no_append(version: Version) {
@@ -290,7 +284,7 @@ async fn every_way_of_appending_keeps_the_lock_table_small(version: Version) {
         let tx = client.transaction().await.expect("begin");
         let events = Vec::from_iter((0..2_000).map(|n| event(&format!("k{n}"), "x")));
         for part in events.chunks(size) {
-            Outbox::default().append(&tx, part).await.expect("append");
+            Outbox::new().append(&tx, part).await.expect("append");
         }
         assert!(query_value::<i64>(tx.client(), OWN_LOCKS).await <= SHARE, "calls of {size}");
         tx.commit().await.expect("commit");

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use postrider_core::{
-    Checkpoints, ConsumerName, Feed, Leases, PartitionId, Renewal, Retention, RetentionPolicy,
-    Tally,
+    Checkpoints, ConsumerName, Feed, PartitionId, Renewal, Retention, RetentionPolicy, Tally,
 };
 use postrider_servers::postgres::{Options, Version};
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
@@ -13,7 +12,7 @@ use crate::by_sql::{expect_error, query_column};
 use crate::retention::run;
 use crate::roles::Role;
 use crate::support::{
-    Fixture, TTL, create_database, event, on_both_versions, open_session, query_value,
+    Fixture, create_database, event, on_both_versions, open_session, query_value, renew,
     wait_for_answer, wait_for_standby,
 };
 
@@ -150,7 +149,7 @@ async fn after_a_reset_a_relay_reads_no_deleted_event() {
     fixture.append(vec![event("k", "1")]).await;
     assert_eq!(fixture.read_records(&partition).await.len(), 1);
     run(&fixture.connect().await, "SELECT postrider.reset_for_tests()").await;
-    assert_eq!(fixture.store.renew(&[&lease], TTL).await.expect("renew"), [Renewal::Lost]);
+    assert_eq!(renew(&fixture.store, &[&lease]).await.expect("renew"), [Renewal::Lost]);
     assert!(fixture.read_records(&partition).await.is_empty());
 }
 

@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use postrider_app::Outbox;
 use postrider_core::{
     BatchLimit, ConsumerName, ContentType, Entry, ErrorKind, EventType, Feed, Key, NewEvent,
     Position, Result, Topic,
@@ -25,10 +26,9 @@ pub(crate) async fn append(store: &PostgresStore, key: &str) -> Result<()> {
     let event = NewEvent::builder(Key::new(key)?, topic, event_type)
         .payload(ContentType::new("text/plain")?, &b"{}"[..])
         .build()?;
-    let work = store.clone();
     store
         .transaction(|tx| {
-            Box::pin(async move { work.outbox().append(tx, &[event]).await.map(drop) })
+            Box::pin(async move { Outbox::new().append(tx, &[event]).await.map(drop) })
         })
         .await
 }

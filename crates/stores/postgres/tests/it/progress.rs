@@ -132,7 +132,7 @@ async fn what_is_pending_after_raising_ends_with_the_generation(version: Version
     fixture.append(vec![event("a", "1"), event("b", "2")]).await;
     let first = fixture.read_records(&old).await.remove(0);
     let lease = fixture.acquire(&old, "one").await;
-    let tally = Tally { published: 1, parked: 0 };
+    let tally = Tally { published: 1, parked: 0, filtered: 0 };
     fixture.store.advance(&lease, &sink, &first.position, tally).await.expect("moved");
     // No tick yet: the number is raised by SQL, and more is appended.
     let client = fixture.connect().await;

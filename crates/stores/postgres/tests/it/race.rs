@@ -10,9 +10,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use postrider_app::Outbox;
 use postrider_core::*;
 use postrider_servers::postgres::{Database, Version, shared};
-use postrider_store_postgres::{Outbox, PostgresConfig, PostgresStore};
+use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::Instant;
@@ -47,7 +48,7 @@ fn event(key: &str) -> NewEvent {
 
 /// Appends, and notes it in the journal while the append's lock on the key is held.
 async fn append(tx: &Transaction<'_>, key: &str) -> Result<(), Error> {
-    let ids = Outbox::default().append(tx, &[event(key)]).await?;
+    let ids = Outbox::new().append(tx, &[event(key)]).await?;
     let note = "INSERT INTO journal SELECT $1, coalesce(max(n), 0) + 1, $2 FROM journal
         WHERE key = $1";
     tx.execute(note, &[&key, ids[0].as_uuid()]).await.expect("the key is locked by the append");

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use postrider_app::Outbox;
 use postrider_core::*;
 use postrider_servers::postgres::{Database, Version};
-use postrider_store_postgres::{Outbox, PostgresConfig, PostgresStore, SchemaOnOpen, schema_sql};
+use postrider_store_postgres::{PostgresConfig, PostgresStore, SchemaOnOpen, schema_sql};
 use tokio_postgres::Client;
 
 use crate::support::{Fixture, create_database, event, on_both_versions, open_session, p};
@@ -115,7 +116,7 @@ async fn a_writer_appends_and_does_nothing_else(version: Version) {
         "INSERT INTO postrider.outbox (key, topic, type, payload) VALUES ('k', 't', 'T', '1')";
     assert_denied(&client, &[bare]).await;
     let tx = client.transaction().await.expect("begin");
-    let outbox = Outbox::default();
+    let outbox = Outbox::new();
     let id = EventId::from_uuid(uuid::Uuid::from_u128(1));
     let given = crate::support::builder("k").id(id).build().expect("valid");
     outbox.append(&tx, &[event("k", "2")]).await.expect("append");
@@ -244,6 +245,7 @@ async fn a_relay_does_its_work_and_alters_nothing(version: Version) {
         state: DeadLetterState::Parked,
         reason: "refused".to_owned(),
         attempts: 1,
+        log: AttemptLog::default(),
     };
     store.park(&lease, &sink, &[letter]).await.expect("park");
     store.advance(&lease, &sink, &last, Tally::default()).await.expect("advance");
@@ -435,7 +437,7 @@ async fn any_name_will_do(version: Version) {
         }
         let mut client = role.connect().await;
         let tx = client.transaction().await.expect("begin");
-        let handle = Outbox::new(schema, outbox).expect("a legal name");
+        let handle = Outbox::new().schema(schema).name(outbox);
         handle.append(&tx, &[event("k", "1"), event("k", "2")]).await.expect("append");
         tx.commit().await.expect("commit");
         let sql = "('k', 'orders', 'OrderPlaced', '3')";

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use postrider_app::Outbox;
 use postrider_core::*;
 use postrider_servers::postgres::{Database, Server, Version, shared};
 use postrider_servers::wait::{DEADLINE, Wait};
@@ -46,10 +47,9 @@ impl Fixture {
     }
 
     pub(crate) async fn append(&self, events: Vec<NewEvent>) -> Vec<EventId> {
-        let outbox = self.store.outbox();
-        let appended = self
-            .store
-            .transaction(move |tx| Box::pin(async move { outbox.append(tx, &events).await }));
+        let appended = self.store.transaction(move |tx| {
+            Box::pin(async move { Outbox::new().append(tx, &events).await })
+        });
         appended.await.expect("append")
     }
 
@@ -86,6 +86,22 @@ impl Fixture {
             found.extend(page.entries.iter().map(|entry| record(entry).clone()));
         }
     }
+}
+
+/// Appends by the store's own statements, as a unit of work does.
+pub(crate) async fn save_events(store: &PostgresStore, events: &[NewEvent]) -> Result<()> {
+    let events = events.to_vec();
+    let batch = DocumentBatch { partition_key: "pk".into(), operations: Vec::new(), events };
+    match store.commit(batch).await {
+        Ok(_) => Ok(()),
+        Err(DocumentError::Store(error)) => Err(error),
+        Err(other) => panic!("refused: {other:?}"),
+    }
+}
+
+/// Renews leases of [`group`].
+pub(crate) async fn renew(store: &PostgresStore, leases: &[&HeldLease]) -> Result<Vec<Renewal>> {
+    Ok(store.heartbeat(&group(), leases, TTL).await?.renewals)
 }
 
 pub(crate) async fn open_session(url: &str) -> Client {

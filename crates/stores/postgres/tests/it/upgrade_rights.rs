@@ -1,7 +1,6 @@
 //! Who could write before an upgrade still can, and one statement undoes each new protection.
 
 use postrider_servers::postgres::{Database, Version};
-use postrider_store_postgres::tables;
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use tokio_postgres::Client;
 
@@ -14,7 +13,7 @@ use crate::upgrade::VERSION_12;
 on_both_versions! {
     whoever_could_insert_still_can
     public_keeps_what_it_needs_to_write
-    each_note_of_an_upgrade_ends_with_a_statement_that_works
+    one_statement_restores_each_use_that_version_12_allowed
     an_allowance_turns_off_one_protection
 }
 
@@ -103,7 +102,7 @@ async fn public_keeps_what_it_needs_to_write(version: Version) {
     assert_denied(&client, &[&elsewhere, EMIT, "SELECT postrider.tick()"]).await;
 }
 
-async fn each_note_of_an_upgrade_ends_with_a_statement_that_works(version: Version) {
+async fn one_statement_restores_each_use_that_version_12_allowed(version: Version) {
     let (database, admin) = create_version_12(version).await;
     let [one, two, late] = ["_one", "_two", "_late"].map(|suffix| Role::new(&database, suffix));
     grant(&database, "grant_writer", &one.name);
@@ -120,11 +119,7 @@ async fn each_note_of_an_upgrade_ends_with_a_statement_that_works(version: Versi
         one.name
     );
     run(&admin, &setup).await;
-    let store = tables::Database(init(&database, "outbox").await);
-    let notes = store.upgrade_notes().await.expect("notes");
-    assert_eq!(notes.len(), 5, "{notes:#?}");
-    let again = tables::Database(init(&database, "outbox").await);
-    assert_eq!(again.upgrade_notes().await.expect("notes"), []);
+    init(&database, "outbox").await;
 
     grant(&database, "grant_writer", &late.name);
     let read = "SELECT postrider.read_table_feed('box', 0, NULL)";
@@ -140,18 +135,25 @@ async fn each_note_of_an_upgrade_ends_with_a_statement_that_works(version: Versi
     for sql in &uses {
         admin.batch_execute(sql).await.expect_err(sql);
     }
-    for note in &notes {
-        let start = note.find("ALTER FUNCTION").or_else(|| note.find("SELECT")).expect(note);
-        run(&admin, &note[start..].replace("'ROLE'", &format!("'{}'", late.name))).await;
+    let problems = "SELECT ARRAY(SELECT postrider.list_adopted_problems('box')
+        UNION ALL SELECT postrider.table_feed_warnings('outbox'))";
+    let problems: Vec<String> = query_value(&admin, problems).await;
+    assert_eq!(problems.len(), 2, "{problems:#?}");
+    for problem in &problems {
+        run(&admin, &problem[problem.find("SELECT").expect(problem)..]).await;
     }
+    let remedies = format!(
+        "ALTER FUNCTION note() SET search_path = public, pg_temp;
+        SELECT postrider.allow('outbox', 'shared_ids');
+        SELECT postrider.grant_emitter('{0}'), postrider.grant_inserter('{0}')",
+        late.name
+    );
+    run(&admin, &remedies).await;
     for sql in &uses {
         run(&admin, sql).await;
     }
     let settings = "SELECT concat(key_columns, payload) FROM postrider.table_feed";
     assert_eq!(query_value::<String>(&admin, settings).await, "{key}row");
-    // Only the note on later writers stays.
-    let left = "SELECT count(*) FROM postrider.list_upgrade_notes()";
-    assert_eq!(query_value::<i64>(&admin, left).await, 1);
     run(&admin, "DROP TABLE box CASCADE").await;
 }
 
@@ -183,5 +185,5 @@ async fn an_allowance_turns_off_one_protection(version: Version) {
     let unknown = admin.batch_execute("SELECT postrider.allow('outbox', 'all')").await;
     assert_eq!(unknown.expect_err("refused").code().map(|code| code.code()), Some("22023"));
     let oldest = "SELECT compatible_from FROM postrider.compatibility";
-    assert_eq!(query_value::<i32>(&admin, oldest).await, 17);
+    assert_eq!(query_value::<i32>(&admin, oldest).await, 23);
 }

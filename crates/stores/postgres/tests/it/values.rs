@@ -1,12 +1,13 @@
 //! Payloads, keys and headers: what is appended is what the feed hands on, byte for byte, or it is
 //! refused at append with the reason.
 
+use postrider_app::Outbox;
 use postrider_core::*;
 use postrider_servers::postgres::Version;
-use postrider_store_postgres::{Outbox, PayloadType};
+use postrider_store_postgres::PayloadType;
 use tokio_postgres::Client;
 
-use crate::support::{Fixture, builder, on_both_versions, p};
+use crate::support::{Fixture, builder, on_both_versions, p, save_events};
 
 on_both_versions! {
     json_in_an_outbox_of_bytes_is_handed_on_byte_for_byte
@@ -85,7 +86,7 @@ fn json_event(payload: &str) -> NewEvent {
 /// Appends all documents in each of the ways there are; returns how many ways.
 async fn append_in_all_ways(client: &mut Client, documents: &[String], insert_as: &str) -> usize {
     let events: Vec<NewEvent> = documents.iter().map(|text| json_event(text)).collect();
-    let outbox = Outbox::default();
+    let outbox = Outbox::new();
     let tx = client.transaction().await.expect("begin");
     outbox.append(&tx, &events).await.expect("append all");
     for event in &events {
@@ -128,24 +129,15 @@ async fn assert_handed_on(fixture: &Fixture, documents: &[String], ways: usize) 
     }
 }
 
-#[cfg(feature = "sqlx")]
-async fn append_by_sqlx(fixture: &Fixture, documents: &[String]) -> usize {
-    use sqlx::{Connection as _, PgConnection};
+/// Appends all documents by the store's own statements; returns in how many ways.
+async fn append_by_store(fixture: &Fixture, documents: &[String]) -> usize {
     let events: Vec<NewEvent> = documents.iter().map(|text| json_event(text)).collect();
-    let mut connection = PgConnection::connect(&fixture.database.url()).await.expect("connect");
-    let outbox = Outbox::default();
-    let mut tx = connection.begin().await.expect("begin");
-    outbox.append(&mut tx, &events).await.expect("append all");
-    for event in &events {
-        outbox.append(&mut tx, std::slice::from_ref(event)).await.expect("append one");
+    for size in [50, 1] {
+        for part in events.chunks(size) {
+            save_events(&fixture.store, part).await.expect("append");
+        }
     }
-    tx.commit().await.expect("commit");
     2
-}
-
-#[cfg(not(feature = "sqlx"))]
-async fn append_by_sqlx(_: &Fixture, _: &[String]) -> usize {
-    0
 }
 
 async fn json_in_an_outbox_of_bytes_is_handed_on_byte_for_byte(version: Version) {
@@ -154,7 +146,7 @@ async fn json_in_an_outbox_of_bytes_is_handed_on_byte_for_byte(version: Version)
     let mut client = fixture.connect().await;
     let as_bytes = "convert_to($1::text, 'UTF8')";
     let mut ways = append_in_all_ways(&mut client, &documents, as_bytes).await;
-    ways += append_by_sqlx(&fixture, &documents).await;
+    ways += append_by_store(&fixture, &documents).await;
     assert_handed_on(&fixture, &documents, ways).await;
 }
 
@@ -163,7 +155,7 @@ async fn json_in_an_outbox_of_json_is_handed_on_byte_for_byte(version: Version) 
     let documents = corpus();
     let mut client = fixture.connect().await;
     let mut ways = append_in_all_ways(&mut client, &documents, "$1::text::json").await;
-    ways += append_by_sqlx(&fixture, &documents).await;
+    ways += append_by_store(&fixture, &documents).await;
     assert_handed_on(&fixture, &documents, ways).await;
 }
 
@@ -196,18 +188,18 @@ async fn invalid_json_is_refused_with_the_reason(version: Version) {
         let event = builder("k").payload(json.clone(), payload.to_vec()).build().expect("valid");
         for events in [vec![event.clone()], vec![json_event("1"), event]] {
             let tx = client.transaction().await.expect("begin");
-            let error = fixture.store.outbox().append(&tx, &events).await;
+            let error = Outbox::new().append(&tx, &events).await;
             let error = error.expect_err("no JSON");
+            assert_eq!(error.kind(), ErrorKind::Permanent, "{error:?}");
+            drop(tx);
+            let error = save_events(&fixture.store, &events).await.expect_err("no JSON");
             assert_eq!(error.kind(), ErrorKind::Permanent, "{error:?}");
             assert!(error.to_string().contains(says), "{payload:?}: {error:?}");
         }
     }
-    let tx = client.transaction().await.expect("begin");
-    let error = fixture.store.outbox().append(&tx, &[json_event(&deep)]).await;
-    let error = error.expect_err("too deep");
+    let error = save_events(&fixture.store, &[json_event(&deep)]).await.expect_err("too deep");
     assert_eq!(error.kind(), ErrorKind::Permanent, "{error:?}");
     assert!(error.to_string().contains("nested too deeply for the server"), "{error:?}");
-    drop(tx);
     assert!(fixture.read_records(&p(0, 1)).await.is_empty(), "nothing of a refused call stays");
 }
 
@@ -245,10 +237,10 @@ async fn extreme_values_in_keys_headers_and_payloads_survive(version: Version) {
     events.push(builder(&long).payload(octets, most).build().expect("valid"));
     events.push(builder("nothing").build().expect("valid"));
     let tx = client.transaction().await.expect("begin");
-    fixture.store.outbox().append(&tx, &events).await.expect("append all");
+    Outbox::new().append(&tx, &events).await.expect("append all");
     for event in &events {
         let one = std::slice::from_ref(event);
-        fixture.store.outbox().append(&tx, one).await.expect("append one");
+        Outbox::new().append(&tx, one).await.expect("append one");
     }
     tx.commit().await.expect("commit");
     let records = fixture.read_records(&p(0, 1)).await;

@@ -99,7 +99,7 @@ DECLARE
 BEGIN
     WITH locked AS (
         INSERT INTO {schema}.key_lock AS k SELECT unnest(hashes)
-        -- The hash may already exist, because schema version 21 did not delete its rows.
+        -- An append of schema version 21 that was open during an upgrade may have left the hash.
         ON CONFLICT (hash) DO UPDATE SET hash = excluded.hash
         -- After each insert, wait for any transaction that holds an advisory lock on the same hash,
         -- as taken by reserve_key_hash.

@@ -74,8 +74,3 @@ BEGIN
         USING ERRCODE = 'serialization_failure';
 END
 $body$;
-
--- Does nothing. The appends of schema version 22 call it, and may still be running after an
--- upgrade.
-CREATE OR REPLACE FUNCTION {schema}.wake_relays(sleep_lock bigint) RETURNS void
-LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$ $body$;

@@ -45,10 +45,6 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.save_setup() RETURNS void
 LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
-    -- Halfway through an upgrade from version 12, this table does not exist yet.
-    IF to_regclass({schema_ident_text} || '.compatibility') IS NULL THEN
-        RETURN;
-    END IF;
     IF {schema}.is_emptied() OR {schema}.describe_setup() = {schema}.saved_setup() THEN
         RETURN;
     END IF;

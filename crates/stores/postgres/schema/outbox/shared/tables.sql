@@ -27,9 +27,7 @@ CREATE TABLE {schema}.compatibility (
     version         integer PRIMARY KEY,
     compatible_from integer NOT NULL
 );
--- Admit only programs of version 22 or later. Older ones use tables that `init --outbox-only` does
--- not install. A full installation admits them too, in compatibility/tables.sql.
-INSERT INTO {schema}.compatibility VALUES ({version}, 22);
+INSERT INTO {schema}.compatibility VALUES ({version}, 23);
 
 -- Records which role was granted which set of privileges (`part`), by grant_writer and the like.
 CREATE TABLE {schema}.role_grant (

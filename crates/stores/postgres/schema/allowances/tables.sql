@@ -1,7 +1,8 @@
--- Keeps applications and relays that were written for earlier releases working.
+-- The exceptions to Postrider's usual behaviour.
 
--- Each row keeps one behaviour of schema version 12, named by `what`, for an outbox or for a table
--- with feed triggers. version_12.sql describes these behaviours.
+-- Each row has one exception, named by `what`. allow.sql describes those of an outbox. A table with
+-- feed triggers can have 'session_text': its keys keep the format of schema version 12, which
+-- follows each writer's session settings.
 CREATE TABLE {schema}.allowance (
     what   text NOT NULL,
     outbox text COLLATE "C" REFERENCES {schema}.feed ON DELETE CASCADE,
@@ -12,7 +13,3 @@ CREATE TABLE {schema}.allowance (
 );
 -- Without a replica identity, a publication FOR ALL TABLES would make updates and deletes fail.
 ALTER TABLE {schema}.allowance REPLICA IDENTITY FULL;
-
--- Programs built for schema version 17 expect every feature. All features are now installed, so
--- allow those programs to use this schema.
-UPDATE {schema}.compatibility SET compatible_from = 17 WHERE version = {version};
