@@ -15,10 +15,11 @@ def _list_files(binary: Path) -> dict[str, str]:
     def print_script(vendor: str, *flags: str) -> str:
         return run([binary, "init", "--sql", "--database", vendor, *flags])
 
-    # The earlier scripts were released, and never change. MySQL's serves only a new outbox.
     files = {
-        f"{DJANGO}/0003_postgresql.sql.gz": print_script("postgresql", "--from-version", "22"),
-        f"{DJANGO}/0003_mysql.sql.gz": print_script("mysql", "--plain"),
+        f"{DJANGO}/schema_postgresql.sql.gz": print_script("postgresql"),
+        f"{DJANGO}/schema_mysql.sql.gz": print_script("mysql", "--plain"),
+        f"{DJANGO}/schema_sqlite.sql.gz": print_script("sqlite"),
+        f"{DJANGO}/0004_postgresql.sql.gz": print_script("postgresql", "--from-version", "23"),
     }
     scripts = print_script("mysql") + print_script("sqlite")
     pattern = r"^CREATE TABLE (?:IF NOT EXISTS )?(postrider_\w+)"
@@ -53,7 +54,5 @@ def generate(binary: Path) -> None:
 
 def check_generated(binary: Path) -> None:
     stale = list(_list_stale(binary))
-    remedy = (
-        "run `python3 -m clients.kit generate`; after a release, add a Django migration instead"
-    )
+    remedy = "run `python3 -m clients.kit generate`; a new schema version needs a Django migration"
     expect(f"outdated files ({remedy})", stale, [])

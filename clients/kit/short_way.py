@@ -1,17 +1,14 @@
 """On PostgreSQL, a usual event takes the short way, and no result or error depends on that."""
 
-import gzip
 import os
 import secrets
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
 
 from .cases import Case, compare_all, complete
-from .generated import DJANGO
 from .language import Driver, Json
-from .processes import ROOT, find_free_port, is_listening, run, start
+from .processes import find_free_port, is_listening, start
 from .report import Report
 from .stores import Store, describe_postgres
 from .transactions import Session
@@ -53,9 +50,9 @@ def _append(event: Json) -> Json:
     return {"do": "append", "event": complete(dict(event), "short")}
 
 
-def _play(session: Session, *before: Json, has_short_way: bool = True) -> list[Json]:
+def _play(session: Session, *before: Json) -> list[Json]:
     """Tries each event in a transaction that begins with `before`. Returns the saved events."""
-    usual, unusual = _sql(PROBE.format("=" if has_short_way else "<>")), _sql(PROBE.format("<>"))
+    usual, unusual = _sql(PROBE.format("=")), _sql(PROBE.format("<>"))
     transactions: list[Json] = [
         *({"steps": [*before, _append(event), usual]} for event in USUAL),
         *({"steps": [*before, _append(event), unusual]} for event in UNUSUAL),
@@ -76,16 +73,6 @@ def _check_usual(session: Session) -> None:
     session.store.init()
     events = _play(session)
     compare_all(session.store.deliver(events[-1]["id"]), events)
-
-
-def _check_release(migrations: int, session: Session) -> None:
-    """Django's first migrations are the scripts of two releases."""
-    file = session.store.folder / "release.sql"
-    for number in range(1, migrations + 1):
-        script = ROOT / DJANGO / f"{number:04}_postgresql.sql.gz"
-        file.write_bytes(gzip.decompress(script.read_bytes()))
-        run(["psql", "-Xq1", "-vON_ERROR_STOP=1", session.store.db["url"], "-f", file])
-    _check_saved(session, _play(session, has_short_way=False))
 
 
 @contextmanager
@@ -138,8 +125,6 @@ def _check_json_outbox(session: Session) -> None:
 
 CHECKS: dict[str, Callable[[Session], None]] = {
     "only usual events take it": _check_usual,
-    "schema version 21 appends as before": partial(_check_release, 1),
-    "schema version 22 appends as before": partial(_check_release, 2),
     "it works behind a transaction pooler": _check_pooler,
     "it needs no further grant after SET ROLE": _check_roles,
     "an outbox of JSON still refuses other payloads": _check_json_outbox,

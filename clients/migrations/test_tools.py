@@ -109,10 +109,6 @@ def check_tool(build: Callable[[str, str, str], Project], version: int, expected
         "the event is not in the feed"
     )
     run(POSTRIDER, "consumers", "list", configure())
-    if version:
-        # An upgrade leaves the step that locks an outbox to a relay or init.
-        for outbox in ("outbox", "logged", "changes"):
-            run(POSTRIDER, "init", configure(outbox))
     assert describe_schema() == expected, "the schema differs from that of postrider init"
 
 

@@ -31,10 +31,9 @@ mv postrider.toml later.toml # The reader has none yet.
 python manage.py test shop.tests.OrderTest
 cat urls.py >> project/urls.py
 
-# Up to 0.1.2, the page used port 8000.
-sed "s/80[08]0/$PORT/" later.toml > postrider.toml
+sed "s/8080/$PORT/" later.toml > postrider.toml
 printf '[admin]\nlisten = "off"\n' >> postrider.toml
-. <(sed "s/80[08]0/$PORT/" run.sh)
+. <(sed "s/8080/$PORT/" run.sh)
 timeout 200 sh -c 'until [ "$(psql -XAtc "SELECT count(*) FROM shop_shipment")" = 1 ]; do sleep 0.1; done'
 kill $!
 wait $!

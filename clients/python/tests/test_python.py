@@ -26,7 +26,7 @@ import sqlalchemy.orm
 from alembic import op
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
-from django_app import DjangoOnMariaDb, DjangoOnPostgres  # noqa: F401
+from django_app import DjangoOnMariaDb, DjangoOnOldPostgres, DjangoOnPostgres  # noqa: F401
 from opentelemetry import context, propagate
 from postrider import Error, Event, EventType, Inbox, Message, Outbox, aio, cosmos, migrations
 from postrider._transactions import begin

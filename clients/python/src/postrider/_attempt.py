@@ -37,7 +37,7 @@ def _name_row(kind: str, consumer: str, detail: object) -> str:
 
 
 async def find_cursor_name(run: Run, consumer: str, filter: str) -> str:
-    """The first filter keeps the consumer's own row, which earlier releases wrote."""
+    """The first filter keeps the consumer's own row, whose stored cursor names no filter."""
     owner = _name_row("filter", consumer, "")
     if await run(SaveCursor(owner, filter, "")) or await run(ReadCursor(owner)) == filter:
         return consumer

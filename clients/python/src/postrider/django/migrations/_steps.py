@@ -44,7 +44,7 @@ def query(connection: Any, sql: str) -> list[Any]:
 def read_schema(connection: Any) -> Schema:
     if connection.vendor == "postgresql":
         for owner, is_ours, setup in query(connection, _POSTGRESQL):
-            # The oldest releases have no copy. In the others, the schema's version comes first.
+            # Versions up to 19 have no copy. In the others, the schema's version comes first.
             version = re.search(r'"version": (\d+)', setup or "")
             return Schema(int(version[1]) if version else 1, owner, is_ours)
     elif connection.vendor == "mysql" and query(connection, _MYSQL_TABLE):
@@ -56,31 +56,26 @@ def read_schema(connection: Any) -> Schema:
     return Schema()
 
 
-def read_file(connection: Any, name: str) -> str:
-    script = Path(__file__).with_name(f"{name}_{connection.vendor}.sql.gz")
-    return gzip.decompress(script.read_bytes()).decode()
-
-
 def run_file(connection: Any, name: str) -> None:
-    run_script(connection, read_file(connection, name))
+    script = Path(__file__).with_name(f"{name}_{connection.vendor}.sql.gz")
+    run_script(connection, gzip.decompress(script.read_bytes()).decode())
 
 
-def install(connection: Any) -> bool:
-    """Creates the schema of release 0.1.1, unless there is one. Returns whether it did."""
+def install(connection: Any) -> None:
+    """Creates the current schema, unless there is a schema of any version."""
     if connection.vendor not in ("postgresql", "mysql", "sqlite"):
         raise ValueError(
             f"the app has no script for {connection.vendor}; use that of `postrider init --sql`"
         )
     if read_schema(connection).version:
-        return False
+        return
     try:
-        run_file(connection, "0001")
+        run_file(connection, "schema")
     except DatabaseError as error:
         raise type(error)(
             f"cannot create Postrider's tables: {error}\nIf another role is to own them, run "
             "`postrider init` as that role, make this role a writer, and migrate again."
         ) from error
-    return True
 
 
 def upgrade(connection: Any, name: str, start: int) -> None:
@@ -91,12 +86,12 @@ def upgrade(connection: Any, name: str, start: int) -> None:
 
 
 def warn_if_outdated(connection: Any, current: int) -> None:
-    """The package works with older schemas too, so this must not stop a deployment."""
+    """Only warns, because another role may own the schema, and upgrade it after this deployment."""
     schema = read_schema(connection)
     if 0 < schema.version < current:
         owner = f"{schema.owner}, who owns it" if schema.owner else "its owner"
         warnings.warn(
             f"Postrider's schema has version {schema.version}. Before you upgrade the relays, run "
-            f"the new `postrider init` as {owner}, unless that has been done.",
+            f"the new `postrider init` as {owner}, as docs/upgrade.md describes.",
             stacklevel=2,
         )
