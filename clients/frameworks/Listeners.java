@@ -158,8 +158,8 @@ public class Listeners {
   }
 
   /**
-   * The manual of 0.1.1 said to acknowledge as soon as the call has returned, even in a
-   * transaction. Hibernate by itself would write the entity only at the commit.
+   * Acknowledges as soon as the call has returned, even in a transaction. Hibernate by itself would
+   * write the entity only at the commit.
    */
   @Import(Retries.class)
   static class AcknowledgesInsideTransaction {

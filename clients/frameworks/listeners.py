@@ -1,4 +1,4 @@
-"""Runs the manual's blocks for Spring and JTA, and a listener that 0.1.1 taught."""
+"""Runs the manual's blocks for Spring and JTA, and a listener that acknowledges early."""
 
 import os
 import time

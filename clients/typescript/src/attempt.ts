@@ -68,7 +68,7 @@ function nameRow(kind: string, consumer: string, detail: string): string {
   return `postrider:${kind}:${createHash("sha256").update(`${consumer}\n${detail}`).digest("hex")}`;
 }
 
-/** The first filter keeps the consumer's own row, which earlier releases wrote. */
+/** The first filter keeps the consumer's own row, whose stored cursor names no filter. */
 export function* findCursorName(rows: Rows, consumer: string, filter: string): Steps<string> {
   const owner = nameRow("filter", consumer, "");
   const isFirst =

@@ -19,7 +19,7 @@ final class Move {
     this.after = after;
   }
 
-  /** The first filter keeps the consumer's own row, which earlier releases wrote. */
+  /** The first filter keeps the consumer's own row, whose stored cursor names no filter. */
   static String findCursorName(Outbox outbox, Connection tx, String consumer, String filter)
       throws SQLException {
     String owner = Attempt.nameRow("filter", consumer, "");
