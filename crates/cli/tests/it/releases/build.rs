@@ -1,55 +1,29 @@
-//! The binary and the source tree that are observed: this build, or a release that is being frozen.
+//! The binary that the tests run: this build, or a release that is being frozen.
 
-use std::path::{Path, PathBuf};
+use std::ffi::OsStr;
 use std::process::{Command, Stdio};
 
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::harness::{Home, ProcessOutput, RunningProcess};
+use crate::harness::{Home, NO_CLOUD_METADATA, ProcessOutput, RunningProcess};
 
-pub(super) const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
-
-/// Returns the folder to write to, if a release is being frozen.
-pub(super) fn find_freeze_folder() -> Option<PathBuf> {
-    std::env::var_os("POSTRIDER_FREEZE_FOLDER").map(PathBuf::from)
-}
-
-fn choose(variable: &str, own: &str) -> PathBuf {
-    find_freeze_folder().map_or(own.into(), |_| std::env::var_os(variable).expect(variable).into())
-}
-
-/// Returns the text of a file of the source tree, if it is there.
-pub(super) fn read_source(path: &str) -> Option<String> {
-    std::fs::read_to_string(choose("POSTRIDER_FREEZE_CHECKOUT", ROOT).join(path)).ok()
-}
-
-/// Lists the files at or below a path of the source tree, relative to its root.
-pub(super) fn list_sources(path: &str) -> Vec<String> {
-    let place = choose("POSTRIDER_FREEZE_CHECKOUT", ROOT).join(path);
-    if place.is_file() {
-        return vec![path.to_owned()];
-    }
-    list_names(&place).iter().flat_map(|name| list_sources(&format!("{path}/{name}"))).collect()
-}
-
-/// Lists a folder in order, without hidden entries.
-pub(super) fn list_names(folder: &Path) -> Vec<String> {
-    let entries = std::fs::read_dir(folder).into_iter().flatten();
-    let names = entries.map(|entry| entry.expect("an entry").file_name().display().to_string());
-    let mut names: Vec<_> = names.filter(|name| !name.starts_with('.')).collect();
-    names.sort();
-    names
-}
-
-fn prepare(home: &Home, line: &str) -> Command {
-    let program = choose("POSTRIDER_FREEZE_BINARY", env!("CARGO_BIN_EXE_postrider"));
+/// Returns a command of `program` that runs in `home`, and inherits no setting.
+pub(super) fn prepare_program(program: impl AsRef<OsStr>, home: &Home) -> Command {
     let mut command = Command::new(program);
-    command.args(line.split_whitespace()).current_dir(home.path("")).stdin(Stdio::null());
+    command.current_dir(home.path("")).stdin(Stdio::null());
     let kept = std::env::vars_os().filter(|(name, _)| {
         ["SSL_CERT_FILE", "SSL_CERT_DIR", "LD_LIBRARY_PATH"].iter().any(|kept| name == kept)
     });
-    command.env_clear().envs(kept).envs(crate::harness::NO_CLOUD_METADATA);
+    command.env_clear().envs(kept).envs(NO_CLOUD_METADATA);
+    command
+}
+
+fn prepare(home: &Home, line: &str) -> Command {
+    let frozen = std::env::var_os("POSTRIDER_FREEZE_BINARY");
+    let mut command =
+        prepare_program(frozen.unwrap_or(env!("CARGO_BIN_EXE_postrider").into()), home);
+    command.args(line.split_whitespace());
     command
 }
 
@@ -71,28 +45,11 @@ pub(super) fn parse_documents(text: &str) -> Vec<Value> {
     serde_json::Deserializer::from_str(text).into_iter().map_while(Result::ok).collect()
 }
 
-/// Returns whether the binary did not know the command or a flag.
-pub(super) fn is_unknown(output: &ProcessOutput) -> bool {
-    ["unrecognized subcommand", "unexpected argument"].iter().any(|text| output.err.contains(text))
+pub(super) fn start(home: &Home, line: &str) -> RunningProcess {
+    RunningProcess::spawn(prepare(home, line))
 }
 
-/// Returns why the binary refuses a configuration, if it does.
-pub(super) fn find_refusal(home: &Home, config: &str) -> Option<String> {
-    find_refusal_with(home, config, "")
-}
-
-/// The same with flags for `config check`.
-pub(super) fn find_refusal_with(home: &Home, config: &str, flags: &str) -> Option<String> {
-    home.write("checked.toml", config);
-    let output = run(home, &format!("config check {flags} checked.toml"));
-    (output.code != Some(0)).then_some(output.err)
-}
-
-pub(super) fn start_relay(home: &Home) -> RunningProcess {
-    RunningProcess::spawn(prepare(home, "run"))
-}
-
-pub(super) fn stop_relay(relay: RunningProcess) -> Option<i32> {
-    relay.send_signal(Signal::TERM);
-    relay.wait_for_exit()
+pub(super) fn stop(process: RunningProcess) {
+    process.send_signal(Signal::TERM);
+    assert_eq!(process.wait_for_exit(), Some(0));
 }

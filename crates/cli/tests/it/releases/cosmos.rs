@@ -75,28 +75,18 @@ impl Account {
         self.write(json!({"id": note, "partitionKey": "p", "type": "inboxNote", "ttl": 604_800}));
     }
 
-    /// Appends an event whose number shows that the one before it has expired.
-    pub(super) fn append_after_gap(&self, event: Event) {
-        self.write(self.encode(event, 2));
-    }
-
-    /// Saves the entity of a key, with the number of its latest event.
-    pub(super) fn save_entity(&self, key: &str, last_seq: u64) {
-        self.put(&self.orders, &json!({"id": key, "partitionKey": key, "lastSeq": last_seq}));
-    }
-
     /// Appends an event in which these fields replace the usual ones.
     pub(super) fn append_with(&self, event: Event, fields: &Value) {
-        let mut document = self.encode(event, 1);
+        let mut document = self.encode(event);
         for (name, value) in fields.as_object().expect("fields") {
             document[name] = value.clone();
         }
         self.write(document);
     }
 
-    fn encode(&self, event: Event, step: usize) -> Value {
+    fn encode(&self, event: Event) -> Value {
         let written = self.written.borrow();
-        let seq = written.iter().filter(|one| one["partitionKey"] == event.key).count() + step;
+        let seq = written.iter().filter(|one| one["partitionKey"] == event.key).count() + 1;
         let headers = event.headers();
         json!({
             "id": event.id(), "partitionKey": event.key, "type": "domainEvent", "seq": seq,
@@ -128,7 +118,7 @@ impl Source for Account {
     }
 
     fn append(&self, events: &[Event]) {
-        events.iter().for_each(|event| self.write(self.encode(*event, 1)));
+        events.iter().for_each(|event| self.write(self.encode(*event)));
     }
 
     fn list_documents(&self) -> Vec<String> {

@@ -1,22 +1,18 @@
-//! What each release promised, as `releases/` records it, still holds for this build.
+//! What the releases stored, as `releases/` keeps it, opens whole in this build.
 //!
-//! `cargo xtask freeze` runs these same tests on a release's binary. They then write what they
-//! observe instead of comparing it, so a line's format must never change.
+//! `cargo xtask freeze` runs the same tests on a release's binary. They then write the files that
+//! are missing, so a line's format must never change.
 
 mod build;
-mod configurations;
 mod cosmos;
+mod cursors;
 mod events;
-mod flags;
-mod frozen;
-mod http;
+mod folder;
 mod mysql;
 mod postgres;
 mod receiver;
-mod relay;
-mod repository;
-mod settings;
+mod record;
+mod scenario;
 mod source;
-mod sql;
 mod sqlite;
 mod stores;

@@ -3,7 +3,7 @@
 use postrider_servers::mysql::{Database, Version, shared};
 
 use super::build::run;
-use super::source::{Event, Source};
+use super::source::{Event, FAR_AHEAD, LATER, Source};
 use crate::harness::Home;
 
 const LOCK_ROWS: &str = "--ignore-table-data=DATABASE.postrider_key_locks";
@@ -46,6 +46,17 @@ impl<'a> MySql<'a> {
     }
 }
 
+fn format_call(event: Event, due: &str) -> String {
+    format!(
+        "CALL postrider_append('{}', 'orders', 'Placed', '{}', '{}', '{}', '{}', NULL, {due});",
+        event.key,
+        event.payload(),
+        event.content_type(),
+        event.headers(),
+        event.id()
+    )
+}
+
 impl Source for MySql<'_> {
     fn name(&self) -> &'static str {
         "mysql"
@@ -56,18 +67,17 @@ impl Source for MySql<'_> {
     }
 
     fn append(&self, events: &[Event]) {
-        let call = |event: &Event| {
-            format!(
-                "CALL postrider_append('{}', 'orders', 'Placed', '{}', '{}', '{}', '{}',
-                    NULL, NULL);",
-                event.key,
-                event.payload(),
-                event.content_type(),
-                event.headers(),
-                event.id()
-            )
-        };
-        self.execute(&format!("BEGIN; {} COMMIT", events.iter().map(call).collect::<String>()));
+        let calls: String = events.iter().map(|event| format_call(*event, "NULL")).collect();
+        self.execute(&format!("BEGIN; {calls} COMMIT"));
+    }
+
+    fn append_later(&self) -> bool {
+        self.execute(&format!("BEGIN; {} COMMIT", format_call(LATER, &format!("'{FAR_AHEAD}'"))));
+        true
+    }
+
+    fn make_due(&self) {
+        self.execute("UPDATE postrider_later SET not_before_ms = 1");
     }
 
     fn raise_partitions(&self, count: u32) {

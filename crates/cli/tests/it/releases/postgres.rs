@@ -6,19 +6,31 @@
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
 use std::process::Command;
 
-use postrider_servers::dumps;
 use postrider_servers::postgres::{Options, Server, Shutdown, Version};
 
-use super::build::{find_refusal, run};
-use super::frozen::{Release, write};
-use super::source::{Event, KEYS, Source};
+use super::build::run;
+use super::folder::Folder;
+use super::source::{Event, FAR_AHEAD, KEYS, LATER, Source};
 use crate::harness::Home;
 
-/// Stored state names this table by its OID, which stays the same if it is created first.
-const CHANGED_TABLE: &str = "CREATE TABLE public.customer (key text PRIMARY KEY, n integer);\n";
+pub(super) const SOURCES: [&str; 6] = [
+    "postgres-feed",
+    "postgres-adopted",
+    "postgres-numbered",
+    "postgres-wal",
+    "postgres-changes",
+    "postgres-debezium",
+];
+/// Stored state names these tables by their OIDs, which stay the same if they are created first.
+/// Each edition gives the second one other topics or keys in Debezium's envelope.
+const CHANGED_TABLES: &str = r#"CREATE TABLE public.customer (key text PRIMARY KEY, n integer);
+CREATE TABLE public."Zähler" (key text, n integer, shop text DEFAULT 'eu', email text,
+    PRIMARY KEY (shop, key));
+"#;
+const DEBEZIUM: &str = "kind = 'postgres-changes'\nenvelope = 'debezium'\n\
+    hash_secret = 'file:secret'\n[[source.table]]\nname = 'public.Zähler'\nhash = ['email']";
 /// It also names the rows of the publication in the catalogue, which a restore creates anew.
 const RENUMBER: &str = "
 UPDATE postrider.change_state SET state = replace(state::text,
@@ -29,10 +41,12 @@ WHERE r.prrelid = relation;
 /// A relay takes the database for a copy unless each row names the transaction that wrote it.
 const RENEW_ORIGIN: &str = "UPDATE postrider.log_origin SET own = DEFAULT";
 /// The text of its key depends on the time zone, and so may the key's partition.
-const ADOPT: &str = r#"CREATE TABLE invoice (id uuid PRIMARY KEY, slot timestamptz NOT NULL,
+const ADOPT: &str = r#"CREATE TABLE $TABLE (id $TYPE PRIMARY KEY, slot timestamptz NOT NULL,
         kind text NOT NULL, headers jsonb, payload text);
-    SELECT postrider.adopt_table('invoice', '{"key": "slot", "content_type": "kind",
+    SELECT postrider.adopt_table('$TABLE', '{"key": "slot", "content_type": "kind",
         "topic": {"value": "orders"}, "type": {"value": "Placed"}}', true, partitions => 2)"#;
+const READ_BESIDE_TAKEN_NAMES: &str = "SELECT postrider.read_inbox_cursor('billing'),
+    (TABLE postrider.inbox_cursor), (TABLE postrider.outbox_later)";
 const NEXT_SEGMENT: &str = "SELECT pg_logical_emit_message(false, 'fill', ''), pg_switch_wal()";
 /// The dump's log starts here, so that a restore can create slots before every stored position.
 const FIRST_LSN: &str = "0/5000000";
@@ -63,22 +77,25 @@ impl Cluster {
         Postgres { cluster: self, name }
     }
 
-    pub(super) fn create_changed_table(&self) {
-        self.execute(CHANGED_TABLE);
-    }
-
     /// Creates the schema, the application's tables, a document and an inbox note.
     pub(super) fn prepare_dump(&self, home: &Home) {
-        self.create_changed_table();
+        self.execute(CHANGED_TABLES);
         self.advance_log(FIRST_LSN);
         self.select_source("postgres-feed").configure(home, "");
         run(home, "init").expect(0);
-        self.execute(ADOPT);
+        for (table, id_type) in [("invoice", "uuid"), ("receipt", "bigserial")] {
+            self.execute(&ADOPT.replace("$TABLE", table).replace("$TYPE", id_type));
+        }
         self.execute(
             "INSERT INTO postrider.document (partition_key, id, type, data, ttl, deleted, version)
                 VALUES ('p', 'd', 'Order', '{}', -1, false, 1);
             INSERT INTO postrider.inbox VALUES ('billing', gen_random_uuid())",
         );
+    }
+
+    /// Returns whether the application had tables of our names, so that ours have a suffix.
+    fn has_taken_names(&self) -> bool {
+        self.execute("SELECT to_regclass('postrider.outbox_later$pr') IS NOT NULL") == "t"
     }
 
     fn advance_log(&self, lsn: &str) {
@@ -87,7 +104,7 @@ impl Cluster {
         }
     }
 
-    pub(super) fn dump(&self, folder: &Path) {
+    pub(super) fn dump(&self, folder: &Folder) {
         let dump = |part: &str| {
             let mut command = Command::new(Version::V15.find_program("pg_dump").expect("found"));
             command.args([part, "--no-owner", &self.0.url("postgres", "postgres")]);
@@ -100,30 +117,33 @@ impl Cluster {
         };
         let schema = dump("--schema-only");
         let is_table = |part: &&str| {
-            part.contains("CREATE TABLE public.customer ") || part.contains(" customer_pkey ")
+            ["public.customer", "public.\"Zähler\""].iter().any(|table| {
+                let is_key =
+                    part.contains(&format!("ALTER TABLE ONLY {table}\n    ADD CONSTRAINT"));
+                is_key || part.contains(&format!("CREATE TABLE {table} "))
+            })
         };
         let schema: String = schema.split_inclusive(";\n").filter(|it| !is_table(it)).collect();
-        dumps::write(folder, "postgres-schema.psql", &format!("{CHANGED_TABLE}{schema}"));
-        let end = if schema.contains("postrider.change_state") { RENUMBER } else { "" };
-        dumps::write(folder, "postgres-rows.psql", &(dump("--data-only") + end));
+        folder.write_dump("postgres-schema.psql", &format!("{CHANGED_TABLES}{schema}"));
+        folder.write_dump("postgres-rows.psql", &(dump("--data-only") + RENUMBER));
         let cluster = self.execute(
             "SELECT json_build_object('system', system_identifier, 'lsn', pg_current_wal_lsn(),
                 'xid', txid_current(), 'slots', ARRAY(SELECT slot_name FROM pg_replication_slots
-                    WHERE slot_name LIKE '%changes%')) FROM pg_control_system()",
+                    WHERE slot_name ~ 'changes|debezium')) FROM pg_control_system()",
         );
-        write(folder, "stores/postgres-cluster.json", &format!("{cluster}\n"));
+        folder.write("postgres-cluster.json", &format!("{cluster}\n"));
     }
 
     /// The log's source gets no slot, because its pending rows are not in this cluster's log.
-    pub(super) fn restore(release: &Release) -> Self {
+    pub(super) fn restore(folder: &Folder) -> Self {
         let cluster = Self::start();
-        let facts = release.read("stores/postgres-cluster.json");
+        let facts = folder.read("postgres-cluster.json");
         let facts: serde_json::Value = serde_json::from_str(&facts).expect("JSON");
         cluster.set_identifier(facts["system"].as_u64().expect("an identifier"));
         cluster.execute(&format!(
             "{}SET session_replication_role = replica;\n{}",
-            dumps::read(&release.name, "postgres-schema.psql"),
-            dumps::read(&release.name, "postgres-rows.psql")
+            folder.read_dump("postgres-schema.psql"),
+            folder.read_dump("postgres-rows.psql")
         ));
         if cluster.execute("SELECT to_regclass('postrider.log_origin') IS NOT NULL") == "t" {
             cluster.execute(RENEW_ORIGIN);
@@ -157,24 +177,20 @@ impl Cluster {
 }
 
 impl Postgres<'_> {
-    /// Returns whether the binary has this kind of source.
-    pub(super) fn is_supported(&self, home: &Home) -> bool {
-        find_refusal(home, &format!("[source]\n{}", self.format_keys()))
-            .is_none_or(|why| !why.contains("source.kind"))
-    }
-
     fn outbox(&self) -> &'static str {
         match self.name {
             "postgres-feed" => "outbox",
             "postgres-adopted" => "invoice",
+            "postgres-numbered" => "receipt",
             "postgres-wal" => "logged",
+            "postgres-debezium" => "debezium",
             _ => "changes",
         }
     }
 
     /// Cuts a feed, so that its events have their positions.
     fn tick(&self) -> bool {
-        let is_feed = ["outbox", "invoice"].contains(&self.outbox());
+        let is_feed = ["outbox", "invoice", "receipt"].contains(&self.outbox());
         if is_feed {
             self.cluster.execute(&format!("SELECT postrider.tick('{}', 0)", self.outbox()));
         }
@@ -191,8 +207,13 @@ impl Postgres<'_> {
                 "INSERT INTO customer VALUES ('{key}', {number})
                 ON CONFLICT (key) DO UPDATE SET n = excluded.n;"
             ),
-            "invoice" => format!(
-                "INSERT INTO invoice VALUES ('{id}', '2026-01-01 {}:00Z', {values}, '{payload}');",
+            "debezium" => format!(
+                "INSERT INTO \"Zähler\" VALUES ('{key}', {number}, '🔑', 'ada@example.com')
+                ON CONFLICT (shop, key) DO UPDATE SET n = excluded.n;"
+            ),
+            table @ ("invoice" | "receipt") => format!(
+                "INSERT INTO {table} VALUES ({}, '2026-01-01 {}:00Z', {values}, '{payload}');",
+                if table == "invoice" { format!("'{id}'") } else { "DEFAULT".to_owned() },
                 KEYS.iter().position(|known| known == key).expect("a known key")
             ),
             outbox => format!(
@@ -213,6 +234,7 @@ impl Source for Postgres<'_> {
         let own = match outbox {
             "logged" => "kind = 'postgres-wal'\nmirror_file = 'mirror.json'",
             "changes" => "kind = 'postgres-changes'\n[[source.table]]\nname = 'public.customer'",
+            "debezium" => DEBEZIUM,
             _ => "kind = 'postgres-feed'\npartitions = 2",
         };
         format!(
@@ -224,6 +246,25 @@ impl Source for Postgres<'_> {
     fn append(&self, events: &[Event]) {
         self.cluster.execute(&events.iter().map(|it| self.format_insert(it)).collect::<String>());
         self.tick();
+    }
+
+    fn append_later(&self) -> bool {
+        let is_own = ["outbox", "logged"].contains(&self.outbox());
+        if is_own {
+            let call = format!("_append_at('{FAR_AHEAD}', ");
+            self.cluster.execute(&self.format_insert(&LATER).replace("_append(", &call));
+        }
+        is_own
+    }
+
+    fn make_due(&self) {
+        let suffix = if self.cluster.has_taken_names() { "$pr" } else { "" };
+        let table = format!("postrider.{}_later{suffix}", self.outbox());
+        self.cluster.execute(&format!("UPDATE {table} SET not_before = now()"));
+    }
+
+    fn reads_changes(&self) -> bool {
+        ["changes", "debezium"].contains(&self.outbox())
     }
 
     fn raise_partitions(&self, count: u32) {
@@ -239,6 +280,10 @@ impl Source for Postgres<'_> {
             "SELECT concat_ws(' ', partition_key, id, type, data, ttl, deleted, version)
             FROM postrider.document UNION ALL SELECT consumer || ' ' || id FROM postrider.inbox",
         );
-        rows.lines().map(str::to_owned).collect()
+        let mut rows: Vec<_> = rows.lines().map(str::to_owned).collect();
+        if self.cluster.has_taken_names() {
+            rows.push(self.cluster.execute(READ_BESIDE_TAKEN_NAMES));
+        }
+        rows
     }
 }

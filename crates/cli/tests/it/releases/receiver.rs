@@ -1,4 +1,4 @@
-//! A webhook receiver that keeps whole requests, with their paths and headers.
+//! A webhook receiver that keeps whole requests, with their headers.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -9,7 +9,6 @@ use crate::harness::CLOSE;
 
 #[derive(Clone)]
 pub(super) struct Request {
-    pub(super) path: String,
     pub(super) headers: BTreeMap<String, String>,
     pub(super) body: String,
 }
@@ -30,11 +29,7 @@ impl Receiver {
                 return connection.answer(422, CLOSE, b"");
             }
             let headers = request.headers.into_iter().collect();
-            list.lock().expect("not poisoned").push(Request {
-                path: request.target,
-                headers,
-                body,
-            });
+            list.lock().expect("not poisoned").push(Request { headers, body });
             connection.answer(200, CLOSE, b"")
         });
         Self { server: server.expect("bound"), accepted }

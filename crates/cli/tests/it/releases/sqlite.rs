@@ -2,9 +2,11 @@
 
 use postrider_store_sqlite::rusqlite::Connection;
 
-use super::build::{is_unknown, run};
-use super::source::{Event, Source};
+use super::build::run;
+use super::source::{Event, FAR_AHEAD, LATER, Source};
 use crate::harness::{DEADLINE, Home};
+
+const COLUMNS: &str = "id, key, topic, type, content_type, headers, payload";
 
 /// The file `app.db` in a folder.
 pub(super) struct Sqlite<'a>(pub(super) &'a Home);
@@ -24,15 +26,6 @@ impl Sqlite<'_> {
         self.execute(
             "INSERT INTO postrider_document VALUES (1, 'p', 'd', 'Order', x'7b7d', -1, 0, 1, 0);
             INSERT INTO postrider_inbox VALUES ('billing', randomblob(16), unixepoch() * 1000)",
-        );
-    }
-
-    /// Records a later version that no earlier program may run on.
-    pub(super) fn pretend_newer_schema(&self) {
-        self.execute(
-            "INSERT INTO postrider_migration (version, applied_ms) VALUES (999, 0);
-            CREATE TABLE IF NOT EXISTS postrider_compatibility (compatible_from);
-            UPDATE postrider_compatibility SET compatible_from = 999",
         );
     }
 
@@ -57,10 +50,21 @@ impl Sqlite<'_> {
     }
 }
 
-pub(super) fn select_texts(connection: &Connection, sql: &str) -> Vec<String> {
+fn select_texts(connection: &Connection, sql: &str) -> Vec<String> {
     let mut statement = connection.prepare(sql).expect(sql);
     let rows = statement.query_map([], |row| row.get(0)).expect(sql);
     rows.map(|row| row.expect(sql)).collect()
+}
+
+fn format_values(event: Event) -> String {
+    format!(
+        "x'{}', '{}', 'orders', 'Placed', '{}', '{}', '{}'",
+        event.id().replace('-', ""),
+        event.key,
+        event.content_type(),
+        event.headers(),
+        event.payload()
+    )
 }
 
 impl Source for Sqlite<'_> {
@@ -74,25 +78,26 @@ impl Source for Sqlite<'_> {
 
     fn append(&self, events: &[Event]) {
         let insert = |event: &Event| {
-            format!(
-                "INSERT INTO postrider_append (id, key, topic, type, content_type, headers, payload)
-                VALUES (x'{}', '{}', 'orders', 'Placed', '{}', '{}', '{}');",
-                event.id().replace('-', ""),
-                event.key,
-                event.content_type(),
-                event.headers(),
-                event.payload()
-            )
+            format!("INSERT INTO postrider_append ({COLUMNS}) VALUES ({});", format_values(*event))
         };
         let inserts: String = events.iter().map(insert).collect();
         self.execute(&format!("BEGIN IMMEDIATE; {inserts} COMMIT"));
     }
 
+    fn append_later(&self) -> bool {
+        self.execute(&format!(
+            "INSERT INTO postrider_append_at ({COLUMNS}, not_before) VALUES ({}, '{FAR_AHEAD}')",
+            format_values(LATER)
+        ));
+        true
+    }
+
+    fn make_due(&self) {
+        self.execute("UPDATE postrider_later SET not_before_ms = 1");
+    }
+
     fn raise_partitions(&self, count: u32) {
-        let output = run(self.0, &format!("partitions raise {count} --yes"));
-        if !is_unknown(&output) {
-            output.expect(0);
-        }
+        run(self.0, &format!("partitions raise {count} --yes")).expect(0);
     }
 
     fn list_documents(&self) -> Vec<String> {

@@ -6,10 +6,9 @@ use serde_json::{Value, json};
 use super::comparison::{Build, Comparison, assert_same, read_workload};
 use super::difference::Delivered;
 use crate::harness::eventually;
+use crate::releases::source::HASH_SECRET;
 
-/// As an editor on Windows saves it.
-const HASH_SECRET: &str = "\u{feff}example-hash-secret-0123456789abcdef0123456789\r\n";
-/// In Debezium's envelope it gets the topic of `订单`, unless `1516d68` started the sink.
+/// In Debezium's envelope it gets the topic of `订单`, which is refused.
 const SECOND_CHINESE_TABLE: &str = "[[source.table]]\nname = 'public.客户'\n";
 
 /// Delivers all that is in the log, and all snapshots that the relay takes.
@@ -52,12 +51,11 @@ fn compare_changes(envelope: &str) {
     let database = server.create_database().expect("a database");
     database.psql(&read_workload("changes-before.sql")).expect("created");
     comparison.home.write("secret", HASH_SECRET);
-    let has_both = envelope == "native" || comparison.release.name == "1516d68";
     let source = format!(
         "kind = 'postgres-changes'\nurl = '{}'\nenvelope = '{envelope}'\n{}{}",
         database.url(),
         read_workload("changes.toml"),
-        if has_both { SECOND_CHINESE_TABLE } else { "" }
+        if envelope == "native" { SECOND_CHINESE_TABLE } else { "" }
     );
     comparison.configure(&source, "");
     for sink in ["a", "b"] {

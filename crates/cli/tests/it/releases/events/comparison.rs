@@ -1,14 +1,14 @@
 //! Runs the two binaries in one folder, and judges what differs between their events.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use serde_json::Value;
 
 use super::difference::{Delivered, list_differences};
-use crate::harness::{Home, NO_CLOUD_METADATA, RunningProcess};
-use crate::releases::build::{read_source, stop_relay};
-use crate::releases::frozen::{Lines, Release};
+use crate::harness::{Home, RunningProcess};
+use crate::releases::build::{prepare_program, stop};
 
 /// Only a relay of `postgres-wal` needs the slot. With one each, no sink reads the table instead.
 pub(super) const OWN_SLOT: &str = "slot = 'env:SINK'";
@@ -21,40 +21,31 @@ pub(super) enum Build {
 
 pub(super) struct Comparison {
     pub(super) home: Home,
-    pub(super) release: Release,
     binary: OsString,
-    /// Begins its lines in `exceptions.txt`.
     case: String,
     compared: usize,
-    differences: Lines,
+    differences: BTreeSet<String>,
 }
 
 /// Returns the text of a file in this folder.
 pub(super) fn read_workload(file: &str) -> String {
-    read_source(&format!("crates/cli/tests/it/releases/events/{file}")).expect(file)
+    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/releases/events");
+    std::fs::read_to_string(format!("{folder}/{file}")).expect(file)
 }
 
 #[track_caller]
 pub(super) fn assert_same(report: &str) {
-    assert!(
-        report.is_empty(),
-        "\n{report}\nAn upgrade must change no event. Correct the code; releases/README.md says \
-         which differences may be listed."
-    );
+    assert!(report.is_empty(), "\n{report}\nAn upgrade must change no event. Correct the code.");
 }
 
 impl Comparison {
     pub(super) fn new(case: &str) -> Self {
-        let read = |variable| std::env::var_os(variable).expect(variable);
-        let name = read("POSTRIDER_OLD_RELEASE");
-        let release = Release::list_all().into_iter().find(|release| *release.name == name);
         Self {
             home: Home::new(),
-            release: release.expect("POSTRIDER_OLD_RELEASE names a folder of releases/"),
-            binary: read("POSTRIDER_OLD_BINARY"),
+            binary: std::env::var_os("POSTRIDER_OLD_BINARY").expect("the release's binary"),
             case: case.to_owned(),
             compared: 0,
-            differences: Lines::new(),
+            differences: BTreeSet::new(),
         }
     }
 
@@ -69,14 +60,10 @@ impl Comparison {
 
     fn prepare(&self, build: Build, sink: &str, args: &[&str]) -> Command {
         let mut command = match build {
-            Build::Released => Command::new(&self.binary),
-            Build::Current => Command::new(env!("CARGO_BIN_EXE_postrider")),
+            Build::Released => prepare_program(&self.binary, &self.home),
+            Build::Current => prepare_program(env!("CARGO_BIN_EXE_postrider"), &self.home),
         };
-        command.args(args).current_dir(self.home.path("")).stdin(Stdio::null());
-        let kept = std::env::vars_os().filter(|(name, _)| {
-            ["SSL_CERT_FILE", "SSL_CERT_DIR", "LD_LIBRARY_PATH"].iter().any(|kept| name == kept)
-        });
-        command.env_clear().envs(kept).envs(NO_CLOUD_METADATA).env("SINK", sink);
+        command.args(args).env("SINK", sink);
         command
     }
 
@@ -104,7 +91,7 @@ impl Comparison {
     pub(super) fn deliver(&self, build: Build, sink: &str, wait: impl FnOnce()) -> Vec<Delivered> {
         let relay = RunningProcess::spawn(self.prepare(build, sink, &["run"]));
         wait();
-        assert_eq!(stop_relay(relay), Some(0));
+        stop(relay);
         let events = self.read_output().lines().map(Delivered::parse).collect();
         self.home.write("events.jsonl", "");
         events
@@ -116,12 +103,10 @@ impl Comparison {
         self.differences.extend(list_differences(old, new));
     }
 
-    /// Prints the result. Returns the differences that are not listed, and needless exceptions.
+    /// Prints the result, and returns a line for each difference.
     pub(super) fn judge(&self) -> String {
-        let Self { case, compared, differences, release, .. } = self;
-        let count = differences.len();
-        eprintln!("{}, {case}: {compared} events compared, {count} differences", release.name);
-        differences.iter().for_each(|line| eprintln!("  {line}"));
-        release.judge("events", &format!("{case}: "), differences)
+        let Self { case, compared, differences, .. } = self;
+        eprintln!("{case}: {compared} events compared, {} differences", differences.len());
+        differences.iter().map(|line| format!("{case}: {line}\n")).collect()
     }
 }

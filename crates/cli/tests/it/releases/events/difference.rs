@@ -4,8 +4,6 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
 
-use crate::releases::frozen::Lines;
-
 const NAMES: [&str; 3] = ["topic", "key", "type"];
 /// Debezium's `source` names the version that sent the event.
 const VERSION: &str = "\"version\":\"postrider-";
@@ -58,8 +56,8 @@ impl Delivered {
 }
 
 /// Pairs the events by their ids. The others are paired by their names, in the order of delivery.
-pub(super) fn list_differences(old: &[Delivered], new: &[Delivered]) -> Lines {
-    let mut lines = Lines::new();
+pub(super) fn list_differences(old: &[Delivered], new: &[Delivered]) -> BTreeSet<String> {
+    let mut lines = BTreeSet::new();
     let mut missing = Vec::from_iter(old);
     let mut extra = Vec::from_iter(new);
     for names in [&["id"][..], &NAMES] {
@@ -77,7 +75,7 @@ pub(super) fn list_differences(old: &[Delivered], new: &[Delivered]) -> Lines {
     lines
 }
 
-fn compare_pair(lines: &mut Lines, old: &Delivered, new: &Delivered) {
+fn compare_pair(lines: &mut BTreeSet<String>, old: &Delivered, new: &Delivered) {
     let topic = old.topic();
     compare_values(lines, &format!("{topic} "), Some(&old.fields), Some(&new.fields));
     if old.data == new.data {
@@ -91,7 +89,12 @@ fn compare_pair(lines: &mut Lines, old: &Delivered, new: &Delivered) {
 }
 
 /// Adds a line for each of the smallest parts that differ.
-fn compare_values(lines: &mut Lines, path: &str, old: Option<&Value>, new: Option<&Value>) {
+fn compare_values(
+    lines: &mut BTreeSet<String>,
+    path: &str,
+    old: Option<&Value>,
+    new: Option<&Value>,
+) {
     match (old, new) {
         _ if old == new => {}
         (Some(Value::Object(old)), Some(Value::Object(new))) => {
