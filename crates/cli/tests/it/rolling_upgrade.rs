@@ -1,7 +1,6 @@
 //! Upgrade and downgrade on one database, with two relays and writers that never stop.
 //!
 //! `POSTRIDER_OLD_BINARY` names the build to upgrade from; without it, this build plays that part.
-//! `POSTRIDER_OLD_RELEASE` names its folder in `releases/`.
 //! `POSTRIDER_UPGRADE_EVENTS` is the least number of events between two steps.
 //! No later build exists, so the test itself applies a later, additive migration.
 
@@ -13,11 +12,12 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use postrider_core::{ContentType, EventId, EventType, Key, NewEvent, Topic};
+#[cfg(feature = "mysql")]
+use postrider::mysql::mysql_async::{self, prelude::Queryable};
+use postrider_servers::mysql;
 use postrider_servers::postgres::{Database, Options, Version};
-use postrider_store_postgres::tokio_postgres::{NoTls, connect};
-use postrider_store_sqlite::Outbox;
-use postrider_store_sqlite::rusqlite::{Connection, TransactionBehavior};
+use postrider_store_postgres::tokio_postgres::{self, Client, NoTls};
+use postrider_store_sqlite::rusqlite::Connection;
 use rustix::process::Signal;
 use serde_json::{Value as Json, json};
 use uuid::Uuid;
@@ -31,8 +31,6 @@ const APPEND_EVERY: Duration = Duration::from_millis(10);
 const ADOPT: &str = r#"CREATE TABLE invoice (id $TYPE PRIMARY KEY, slot timestamptz, payload text);
     SELECT postrider.adopt_table('invoice', '{"key": "slot", "topic": {"value": "t"},
         "type": {"value": "T"}}', add_columns => $ADDS)"#;
-/// Its relays halt on the feed of [`Table::Numbered`] if a row is inserted during a tick.
-const HALTING_RELEASE: &str = "b25f9ff";
 
 /// The body of each committed event, and its id if the writer chose one. No two bodies are equal.
 type AppendedEvents = Arc<Mutex<HashMap<String, Option<Uuid>>>>;
@@ -62,13 +60,75 @@ impl Table {
     }
 }
 
+enum Store {
+    /// The file `app.db`.
+    Sqlite,
+    Postgres(Database),
+    #[cfg_attr(not(feature = "mysql"), expect(dead_code, reason = "its test needs the feature"))]
+    MySql(mysql::Database),
+}
+
+/// A writer's connection.
+enum Writer {
+    Sqlite(Connection),
+    Postgres(Client),
+    #[cfg(feature = "mysql")]
+    MySql(mysql_async::Conn),
+}
+
+impl Writer {
+    async fn connect(url: &str) -> Self {
+        #[cfg(feature = "mysql")]
+        if url.starts_with("mysql:") {
+            let options = mysql_async::OptsBuilder::from_opts(url).prefer_socket(false);
+            return Self::MySql(mysql_async::Conn::new(options).await.expect("connected"));
+        }
+        if url.starts_with("postgres") {
+            let (client, task) = tokio_postgres::connect(url, NoTls).await.expect("connected");
+            // The task ends with its client.
+            tokio::runtime::Handle::current().spawn(task);
+            Self::Postgres(client)
+        } else {
+            Self::Sqlite(open_sqlite(url))
+        }
+    }
+
+    /// Commits one event, and returns its id if the writer chose it.
+    async fn append(&mut self, table: Table, key: &str, slot: &str, body: &str) -> Option<Uuid> {
+        let id = Uuid::now_v7();
+        match self {
+            Self::Postgres(client) => {
+                let (sql, given) = table.format_append(id, key, slot, body);
+                client.batch_execute(&sql).await.expect("appended");
+                return given;
+            }
+            #[cfg(feature = "mysql")]
+            Self::MySql(connection) => {
+                let call = format!(
+                    "CALL postrider_append('{key}', 't', 'T', '{body}', 'application/json', NULL,
+                        '{id}', NULL, NULL)"
+                );
+                for sql in ["BEGIN", &call, "COMMIT"] {
+                    connection.query_drop(sql).await.expect("appended");
+                }
+            }
+            Self::Sqlite(connection) => {
+                let insert = "INSERT INTO postrider_append \
+                    (key, topic, type, payload, content_type, id) VALUES (?, 't', 'T', ?, ?, ?)";
+                let mut insert = connection.prepare_cached(insert).expect("prepared");
+                insert.execute((key, body, "application/json", id.as_bytes())).expect("appended");
+            }
+        }
+        Some(id)
+    }
+}
+
 /// The path of a binary.
 struct Build(OsString);
 
 struct Fixture {
     home: Home,
-    /// `None` for SQLite.
-    database: Option<Database>,
+    store: Store,
     table: Table,
     receiver: Receiver,
     appended: AppendedEvents,
@@ -83,32 +143,29 @@ impl Drop for Fixture {
     }
 }
 
-fn open_sqlite(home: &Home) -> Connection {
-    let connection = Connection::open(home.path("app.db")).expect("opened");
+fn open_sqlite(path: &str) -> Connection {
+    let connection = Connection::open(path).expect("opened");
     connection.busy_timeout(Duration::from_secs(30)).expect("set");
     connection.pragma_update(None, "synchronous", "normal").expect("set");
     connection
 }
 
-/// An append by SQL would hold the write lock for milliseconds, and starve the relays.
-fn append_to_sqlite(connection: &mut Connection, id: Uuid, key: &str, body: &str) {
-    let topic = Topic::new("t").expect("valid");
-    let event_type = EventType::new("T").expect("valid");
-    let event = NewEvent::builder(Key::new(key).expect("valid"), topic, event_type)
-        .id(EventId::from_uuid(id))
-        .payload(ContentType::new("application/json").expect("valid"), body.to_owned());
-    let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).expect("begun");
-    Outbox::default().append(&tx, &[event.build().expect("valid")]).expect("appended");
-    tx.commit().expect("committed");
-}
-
 impl Fixture {
-    /// Relays have only a relay's rights, and `init` has the owner's.
+    /// Returns the address for the tables' owner.
+    fn url(&self) -> String {
+        match &self.store {
+            Store::Sqlite => self.home.path("app.db").display().to_string(),
+            Store::Postgres(database) => database.url(),
+            Store::MySql(database) => database.url(),
+        }
+    }
+
+    /// On PostgreSQL, relays have only a relay's rights.
     fn command(&self, build: &Build, args: &[&str]) -> Command {
-        let url = self.database.as_ref().map_or("app.db".to_owned(), |database| match args {
-            ["run"] => database.url_as("courier", None),
-            _ => database.url(),
-        });
+        let url = match (&self.store, args) {
+            (Store::Postgres(database), ["run"]) => database.url_as("courier", None),
+            _ => self.url(),
+        };
         let mut command = Command::new(&build.0);
         command.args(args).current_dir(self.home.path(""));
         command.env_clear().envs(NO_CLOUD_METADATA).env("URL", url);
@@ -121,13 +178,15 @@ impl Fixture {
         String::from_utf8(output.stdout).expect("UTF-8")
     }
 
-    /// Runs the statements for this kind of database. Returns PostgreSQL's rows.
-    fn execute(&self, postgres: &str, sqlite: &str) -> String {
-        let Some(database) = &self.database else {
-            open_sqlite(&self.home).execute_batch(sqlite).expect("executed");
-            return String::new();
-        };
-        database.psql(postgres).expect("executed")
+    /// Runs statements, and returns the rows that a server answers with.
+    fn execute(&self, sql: &str) -> String {
+        match &self.store {
+            Store::Sqlite => {
+                open_sqlite(&self.url()).execute_batch(sql).map(|()| String::new()).expect(sql)
+            }
+            Store::Postgres(database) => database.psql(sql).expect(sql),
+            Store::MySql(database) => database.sql(sql).expect(sql),
+        }
     }
 
     /// Starts a writer with keys of its own. Any failed append fails the test.
@@ -135,28 +194,17 @@ impl Fixture {
         let appended = Arc::clone(&self.appended);
         let is_writing = Arc::clone(&self.is_writing);
         let is_behind = Arc::clone(&self.is_behind);
-        let url = self.database.as_ref().map(Database::url);
+        let url = self.url();
         let table = self.table;
-        let mut sqlite = url.is_none().then(|| open_sqlite(&self.home));
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime.expect("a runtime");
-            let postgres =
-                url.map(|url| runtime.block_on(connect(&url, NoTls)).expect("connected"));
-            let (client, connection) = postgres.unzip();
-            let _driver = connection.map(|connection| runtime.spawn(connection));
+            let mut connection = runtime.block_on(Writer::connect(&url));
             for number in (0..).take_while(|_| is_writing.load(Ordering::Relaxed)) {
                 let key = format!("key-{writer}-{}", number % KEYS_OF_A_WRITER);
-                let id = Uuid::now_v7();
                 let body = json!({ "key": key, "n": number }).to_string();
                 let slot = format!("2026-01-01 {}:{writer}Z", number % KEYS_OF_A_WRITER);
-                let (sql, given) = table.format_append(id, &key, &slot, &body);
-                if let Some(client) = &client {
-                    runtime.block_on(client.batch_execute(&sql)).expect("appended");
-                }
-                if let Some(sqlite) = &mut sqlite {
-                    append_to_sqlite(sqlite, id, &key, &body);
-                }
+                let given = runtime.block_on(connection.append(table, &key, &slot, &body));
                 appended.lock().expect("not poisoned").insert(body, given);
                 let factor = if is_behind.load(Ordering::Relaxed) { 50 } else { 1 };
                 std::thread::sleep(APPEND_EVERY * factor);
@@ -205,13 +253,18 @@ impl Fixture {
     /// Asks the table, because after a raise `status` lists the partitions that have ended.
     fn count_holders(&self) -> u32 {
         // A relay without a partition may hold the lease for retention.
-        let held = "NOT released AND partition <> 'retention'";
-        let count = |table| format!("SELECT count(DISTINCT holder) FROM {table} WHERE {held}");
-        if self.database.is_some() {
-            return self.execute(&count("postrider.lease"), "").parse().expect("a number");
-        }
-        let sql = count("postrider_lease");
-        open_sqlite(&self.home).query_row(&sql, [], |row| row.get(0)).expect("a number")
+        let count = |table, held| {
+            format!("SELECT count(DISTINCT holder) FROM {table} WHERE {held} <> 'retention'")
+        };
+        let sql = match self.store {
+            Store::Postgres(_) => count("postrider.lease", "NOT released AND partition"),
+            Store::MySql(_) => count("postrider_leases", "expires_ms > 0 AND partition_id"),
+            Store::Sqlite => {
+                let sql = count("postrider_lease", "NOT released AND partition");
+                return open_sqlite(&self.url()).query_row(&sql, [], |row| row.get(0)).expect(&sql);
+            }
+        };
+        self.execute(&sql).parse().expect("a number")
     }
 
     /// Waits until `holders` relays hold partitions, and new events of every key have arrived.
@@ -301,29 +354,43 @@ fn stop(relay: RunningProcess) {
 
 /// Applies what a later, compatible version could: a column, and on PostgreSQL a changed function.
 fn migrate_further(fixture: &Fixture, current: &Build) {
-    fixture.execute(
-        "ALTER TABLE postrider.history ADD COLUMN later text;
+    fixture.execute(match fixture.store {
+        Store::Postgres(_) => {
+            "ALTER TABLE postrider.history ADD COLUMN later text;
         ALTER FUNCTION postrider.uuid7 COST 77;
         ALTER FUNCTION postrider.outbox_lock_all COST 77;
         INSERT INTO postrider.migration (part, version)
             SELECT part, max(version) + 1 FROM postrider.migration GROUP BY part;
         INSERT INTO postrider.compatibility
-            SELECT max(version) + 1, max(version) FROM postrider.compatibility",
-        "BEGIN IMMEDIATE;
+            SELECT max(version) + 1, max(version) FROM postrider.compatibility"
+        }
+        Store::MySql(_) => {
+            "ALTER TABLE postrider_history ADD COLUMN later TEXT;
+            UPDATE postrider_state SET compatible_from = version, version = version + 1"
+        }
+        Store::Sqlite => {
+            "BEGIN IMMEDIATE;
         ALTER TABLE postrider_history ADD COLUMN later TEXT;
         INSERT INTO postrider_migration SELECT max(version) + 1, 0 FROM postrider_migration;
         INSERT INTO postrider_compatibility
             SELECT max(version) + 1, max(version) FROM postrider_compatibility;
-        COMMIT",
-    );
+        COMMIT"
+        }
+    });
     fixture.run(current, &["init"]);
-    let changed = fixture.execute("SELECT count(*) FROM pg_proc WHERE procost = 77", "");
-    assert!(fixture.database.is_none() || changed == "2", "init put its older functions back");
+    if let Store::Postgres(_) = fixture.store {
+        let changed = fixture.execute("SELECT count(*) FROM pg_proc WHERE procost = 77");
+        assert_eq!(changed, "2", "init put its older functions back");
+    }
 }
 
 fn shift_compatible_from(fixture: &Fixture, by: i32) {
-    let set = format!("compatibility SET compatible_from = compatible_from + {by}");
-    fixture.execute(&format!("UPDATE postrider.{set}"), &format!("UPDATE postrider_{set}"));
+    let table = match fixture.store {
+        Store::Sqlite => "postrider_compatibility",
+        Store::Postgres(_) => "postrider.compatibility",
+        Store::MySql(_) => "postrider_state",
+    };
+    fixture.execute(&format!("UPDATE {table} SET compatible_from = compatible_from + {by}"));
 }
 
 /// Writes the configuration, and creates the outbox with the `first` build.
@@ -343,46 +410,22 @@ fn install(fixture: &Fixture, kind: &str, first: &Build) {
     if !is_own {
         let id_type = if fixture.table == Table::Adopted { "uuid" } else { "bigserial" };
         let adds = (fixture.table != Table::Unchanged).to_string();
-        fixture.execute(&ADOPT.replace("$TYPE", id_type).replace("$ADDS", &adds), "");
+        fixture.execute(&ADOPT.replace("$TYPE", id_type).replace("$ADDS", &adds));
         configure(kind, "outbox = 'invoice'\n");
         fixture.run(first, &["init"]);
     }
-    fixture.execute(
-        "CREATE ROLE courier LOGIN REPLICATION; SELECT postrider.grant_relay('courier')",
-        "",
-    );
-}
-
-/// Commits an event before any relay ticks, so that even relays that halt deliver one.
-fn append_first(fixture: &Fixture) {
-    let body = json!({ "key": "first", "n": 0 }).to_string();
-    let (sql, id) = fixture.table.format_append(Uuid::now_v7(), "first", "2025-01-01Z", &body);
-    fixture.execute(&sql, "");
-    fixture.appended.lock().expect("not poisoned").insert(body, id);
-}
-
-/// Upgrades beside relays that may have halted. Only their successors must deliver.
-fn replace_halted(fixture: &Fixture, relays: &mut Vec<RunningProcess>, current: &Build) {
-    for _ in 0..5 {
-        fixture.await_appends();
+    if let Store::Postgres(_) = fixture.store {
+        fixture.execute("CREATE ROLE courier LOGIN REPLICATION");
+        fixture.execute("SELECT postrider.grant_relay('courier')");
     }
-    let has_halted = relays.iter().any(|relay| relay.output().contains("were restarted"));
-    eprintln!("an old relay has halted: {has_halted}");
-    fixture.run(current, &["init"]);
-    fixture.await_appends();
-    for _ in 0..relays.len() {
-        stop(relays.remove(0));
-        relays.push(RunningProcess::spawn(fixture.command(current, &["run"])));
-    }
-    fixture.await_flow("the new relays deliver what the old ones left", 2);
 }
 
-fn upgrade_and_downgrade(kind: &str, database: Option<Database>, table: Table) {
+fn upgrade_and_downgrade(kind: &str, store: Store, table: Table) {
     let is_log = kind == "postgres-wal";
     let holders = if is_log { 1 } else { 2 };
     let fixture = Fixture {
         home: Home::new(),
-        database,
+        store,
         table,
         receiver: Receiver::start(),
         appended: AppendedEvents::default(),
@@ -396,25 +439,20 @@ fn upgrade_and_downgrade(kind: &str, database: Option<Database>, table: Table) {
     let start = |build| {
         Vec::from([(); 2].map(|()| RunningProcess::spawn(fixture.command(build, &["run"]))))
     };
-    if table != Table::Own {
-        append_first(&fixture);
-    }
     let mut relays = start(first);
-    fixture.await_delivery("the old relays start", &fixture.list_appended());
     let writers: Vec<_> = (0..WRITERS).map(|writer| fixture.start_writer(writer)).collect();
-    let is_halting = std::env::var("POSTRIDER_OLD_RELEASE").is_ok_and(|it| it == HALTING_RELEASE);
-    if is_halting && table == Table::Numbered && !is_log {
-        replace_halted(&fixture, &mut relays, &current);
-    } else {
-        fixture.await_flow("the old relays deliver", holders);
-        fixture.run(&current, &["init"]);
-        fixture.await_flow("the old relays deliver from the new tables", holders);
-    }
+    fixture.await_flow("the old relays deliver", holders);
+    fixture.run(&current, &["init"]);
+    fixture.await_flow("the old relays deliver from the new tables", holders);
     if !is_log {
         fixture.run(&current, &["partitions", "raise", "16", "--yes"]);
         fixture.await_flow("the relays deliver from the new partitions", holders);
     }
     fixture.roll("old and new relays deliver", &mut relays, &current, holders);
+    if let Some(old) = &old {
+        fixture.roll("the old relays come back", &mut relays, old, holders);
+        fixture.roll("the new relays come back", &mut relays, &current, holders);
+    }
 
     migrate_further(&fixture, &current);
     fixture.roll("relays start on later, compatible tables", &mut relays, &current, holders);
@@ -447,26 +485,50 @@ fn upgrade_and_downgrade(kind: &str, database: Option<Database>, table: Table) {
 fn remove_upgraded(fixture: &Fixture, current: &Build) {
     let undo =
         |table| format!("DELETE FROM {table} WHERE version = (SELECT max(version) FROM {table})");
-    fixture.execute(&undo("postrider.migration"), &undo("postrider_migration"));
-    let read_slots = "SELECT slot_name FROM pg_replication_slots WHERE active";
-    eventually("no slot is read", || fixture.execute(read_slots, "").is_empty().then_some(()));
+    fixture.execute(&match fixture.store {
+        Store::Sqlite => undo("postrider_migration"),
+        Store::Postgres(_) => undo("postrider.migration"),
+        Store::MySql(_) => "UPDATE postrider_state SET version = version - 1".to_owned(),
+    });
+    if let Store::Postgres(_) = fixture.store {
+        let read_slots = "SELECT slot_name FROM pg_replication_slots WHERE active";
+        eventually("no slot is read", || fixture.execute(read_slots).is_empty().then_some(()));
+    }
     fixture.run(current, &["init", "--remove", "--yes"]);
-    let left = "SELECT to_regnamespace('postrider')::text
-        UNION SELECT slot_name FROM pg_replication_slots";
-    assert_eq!(fixture.execute(left, ""), "");
+    let left = match fixture.store {
+        Store::Sqlite => return,
+        Store::Postgres(_) => {
+            "SELECT to_regnamespace('postrider')::text
+            UNION SELECT slot_name FROM pg_replication_slots"
+        }
+        Store::MySql(_) => "SHOW TABLES",
+    };
+    assert_eq!(fixture.execute(left), "");
 }
 
 fn upgrade_and_downgrade_postgres(kind: &str, table: Table) {
     // A server of its own, because roles and slots belong to the server.
     let server = Options::new(Version::V15).setting("timezone = 'Europe/Berlin'");
     let server = server.launch().expect("a server");
-    upgrade_and_downgrade(kind, Some(server.create_database().expect("a database")), table);
+    upgrade_and_downgrade(
+        kind,
+        Store::Postgres(server.create_database().expect("a database")),
+        table,
+    );
 }
 
 #[test]
 #[ignore = "needs: postgres"]
 fn nothing_is_lost_on_sqlite() {
-    upgrade_and_downgrade("sqlite", None, Table::Own);
+    upgrade_and_downgrade("sqlite", Store::Sqlite, Table::Own);
+}
+
+#[test]
+#[cfg(feature = "mysql")]
+#[ignore = "needs: mysql"]
+fn nothing_is_lost_on_mysql() {
+    let database = mysql::shared(mysql::Version::V9).expect("a server");
+    upgrade_and_downgrade("mysql", Store::MySql(database), Table::Own);
 }
 
 #[test]
