@@ -78,7 +78,7 @@ class Program(NamedTuple):
     code: str
 
 
-def _read_block(transport: str, tag: str, read: Read, pages: dict[str, str]) -> str:
+def _read_block(transport: str, tag: str, read: Read) -> str:
     if transport == "spring":
         section = read("docs/receive.md").partition("\n### Spring\n")[2]
         # The program has its own inbox and handler. clients/frameworks runs the whole class.
@@ -87,7 +87,7 @@ def _read_block(transport: str, tag: str, read: Read, pages: dict[str, str]) -> 
         )
         # An annotation takes only constants, in which Spring fills in variables.
         return re.sub('"(orders|shipping)"', '"${DESTINATION}"', methods)
-    blocks = BLOCK.findall(read(pages[transport]))
+    blocks = BLOCK.findall(read(PAGES[transport]))
     [code] = [code for one, mark, code in blocks if (one, mark) == (tag, "consumer")]
     return str(code)
 
@@ -98,13 +98,13 @@ def _insert_variables(code: str, language: Language) -> str:
     return code
 
 
-def _fill_in_blocks(program: str, language: Language, read: Read, pages: dict[str, str]) -> Program:
+def _fill_in_blocks(program: str, language: Language, read: Read) -> Program:
     """Puts each block below the line that names it, and variables in place of its addresses."""
     lines = []
     for line in program.splitlines():
         lines.append(line)
         if transport := line.partition(" block: ")[2]:
-            code = _read_block(transport, PROGRAMS[language.name][0], read, pages)
+            code = _read_block(transport, PROGRAMS[language.name][0], read)
             indent = line[: -len(line.lstrip())]
             lines += [indent + one for one in _insert_variables(code, language).splitlines()]
     return Program(re.findall(r" block: (?!handle)(\w+)", program), "\n".join(lines))
@@ -119,13 +119,11 @@ def _adapt_sample(sample: str, language: Language) -> Program:
     return Program(SAMPLES[language.name], "\n".join(lines))
 
 
-def list_programs(
-    language: Language, read: Read = read_file, pages: dict[str, str] = PAGES
-) -> list[Program]:
+def list_programs(language: Language, read: Read = read_file) -> list[Program]:
     """Returns the program around the pages' blocks and the sample, where the language has them."""
     name, programs = PROGRAMS[language.name][1], []
     if program := read(f"clients/consumers/{name}"):
-        programs.append(_fill_in_blocks(program, language, read, pages))
+        programs.append(_fill_in_blocks(program, language, read))
     if sample := read(f"samples/consumers/{name}"):
         programs.append(_adapt_sample(sample, language))
     return programs

@@ -2,7 +2,6 @@
 //!
 //! Invariant: every listed command works on a fresh clone.
 
-mod api;
 mod bench;
 mod checkout;
 mod clients;
@@ -62,10 +61,8 @@ enum Command {
     Dist(dist::Args),
     /// Runs the packages under systemd, Docker or a kubelet, in an emulated machine.
     Guest(test::guest::Args),
-    /// Records in releases/ what a release promises, so that the tests hold later code to it.
+    /// Makes a revision the last release, and saves stores that it has filled in releases/.
     Freeze(freeze::Args),
-    /// Rewrites the lists of the public API in releases/current.
-    Api,
     /// Builds the pages in docs/ as an mdBook, and checks their spelling and links.
     Book,
     /// Installs the servers that tests need, or runs a command beside them.
@@ -94,7 +91,6 @@ fn main() -> ExitCode {
         Command::Dist(args) => dist::run(&args),
         Command::Guest(args) => test::guest::run(&args),
         Command::Freeze(args) => freeze::run(&args),
-        Command::Api => api::run(),
         Command::Book => test::book::run(),
         Command::Services(command) => services::run(&command),
         Command::Tidy(args) => tidy::run(&args),

@@ -16,9 +16,6 @@ const TEST_CRATES: [&str; 2] = ["/conformance", "/memory"];
 /// The folders under `crates/` that group crates, and are no part of their names.
 const LAYERS: [&str; 5] = ["client", "demo", "engine", "runtime", "toolkit"];
 
-/// The lists of today's public API. It is the only folder in `releases/` that is not a release.
-pub(crate) const API_FOLDER: &str = "releases/current";
-
 /// Keeps cloud SDKs from calling the machine's metadata address, as `.cargo/config.toml` does.
 pub(crate) const NO_CLOUD_METADATA: [(&str, &str); 2] =
     [("AWS_EC2_METADATA_DISABLED", "true"), ("COSMOS_DISABLE_IMDS", "1")];
@@ -197,7 +194,6 @@ pub(crate) fn is_product_source(file: &TextFile) -> bool {
 /// Returns whether no rule may change this file, because it is part of a frozen release.
 pub(crate) fn is_frozen(path: &str) -> bool {
     path.strip_prefix("releases/").is_some_and(|rest| rest.contains('/'))
-        && !Path::new(path).starts_with(API_FOLDER)
 }
 
 /// Returns the folder for the cargo commands that xtask installs.
@@ -224,9 +220,8 @@ mod tests {
 
     #[test]
     fn only_the_folders_of_releases_are_frozen() {
-        assert!(is_frozen("releases/7d17aac/rust.txt"));
-        assert!(!is_frozen("releases/current/postrider.txt"));
-        assert!(!is_frozen("releases/UPGRADING.md"));
+        assert!(is_frozen("releases/7d17aac/stores/sqlite.txt"));
+        assert!(!is_frozen("releases/README.md"));
     }
 
     #[test]

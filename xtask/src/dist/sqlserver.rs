@@ -11,9 +11,6 @@ use super::stage::{Stage, VERSION, find_only_file, read, write};
 use crate::workspace::read_output;
 
 const STORE: &str = "crates/stores/sqlserver";
-/// Earlier packages had these scripts too, and users' sqlcmd command lines still name them.
-const RETIRED: [&str; 4] = ["0003_applications", "0004_checks", "0005_feeds", "0006_transactions"];
-const RETIRED_TEXT: &str = "-- 0001_changefeed.sql and 0002_relay.sql now do this script's work.\n";
 
 /// Returns the texts of a folder's files, in the order of their names.
 fn read_folder(folder: &Path) -> Result<Vec<String>> {
@@ -29,6 +26,7 @@ fn join_outbox_script(store: &Path) -> Result<String> {
     let mut texts = read_folder(&store.join("schema/outbox"))?;
     // The first file sets the session's options, and the last one commits.
     texts.insert(1, read_migration("from_6_add_columns.sql")?);
+    texts.insert(1, read_migration("from_9_drop_unused.sql")?);
     for name in ["from_2_revoke_permissions.sql", "from_8_drop_check_event.sql"] {
         texts.insert(texts.len() - 1, read_migration(name)?);
     }
@@ -51,7 +49,6 @@ fn list_files(root: &Path) -> Result<Vec<(String, String)>> {
     let after = source.split("const SCHEMA_VERSION: i64 = ").nth(1);
     let version = after.and_then(|rest| rest.split(';').next()?.parse::<u32>().ok());
     let version = version.context("find SCHEMA_VERSION in migrate.rs")?;
-    files.extend(RETIRED.map(|name| (format!("scripts/{name}.sql"), RETIRED_TEXT.to_owned())));
     for (number, name, text) in [
         (1, "changefeed", read_folder(&store.join("schema/feeds"))?.join("\n")),
         (2, "relay", join_outbox_script(&store)?),
@@ -109,9 +106,8 @@ mod tests {
             for text in ["schema/feeds", "schema/outbox"].map(read).concat() {
                 rest = rest.split_once(&text).expect(&text).1;
             }
-            // Only version 2 may get the role `inserters`, and these scripts run on any version.
             for text in read("migrations") {
-                assert_ne!(all.contains(&text), text.contains(".inserters"), "{text}");
+                assert!(all.contains(&text), "{text}");
             }
         }
     }

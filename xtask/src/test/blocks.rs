@@ -18,8 +18,11 @@ use crate::workspace::{TextFile, Workspace};
 
 /// Commands.
 const SHELL: &str = "```sh run";
-/// A whole configuration file.
-const CONFIG: &str = "```toml config";
+/// Begins a configuration file, a part of one, or other TOML.
+const TOML: &str = "```toml";
+/// What a part of a configuration gets if it lacks the source, or a sink.
+const FILLERS: [(&str, &str); 2] =
+    [("[source]", "kind = 'sqlite'\nurl = 'app.db'"), ("[[sink]]", "kind = 'jsonl'\npath = '-'")];
 const CLOSE: &str = "```";
 /// The variable for pages that need a PostgreSQL database.
 const DATABASE: &str = "DATABASE_URL";
@@ -28,15 +31,20 @@ const MOST_SECONDS: &str = "120";
 
 /// Runs every page that has such blocks.
 pub(super) fn run(workspace: &Workspace) -> Result<Outcome> {
-    let target = build_test_binaries(workspace)?;
-    let mut tally = Tally::default();
     let mut output = String::new();
-    let files = workspace.read_current_files()?;
-    let of_sql = sql_pages::run(&files, &target, &mut output)?;
-    tally.passed += of_sql.passed;
-    tally.failed += of_sql.failed;
-    let pages = files.iter().filter(|file| file.path.ends_with(".md"));
-    let scripts = pages.filter_map(|page| Some((page.path.as_str(), build_script(page)?)));
+    let tally = run_pages(workspace, &workspace.read_current_files()?, &mut output)?;
+    Ok(if tally.failed == 0 { Outcome::Passed(tally) } else { Outcome::Failed(tally, output) })
+}
+
+/// Runs the pages among `files`, and checks the configuration files. Failures go to `output`.
+pub(super) fn run_pages(
+    workspace: &Workspace,
+    files: &[TextFile],
+    output: &mut String,
+) -> Result<Tally> {
+    let target = build_test_binaries(workspace)?;
+    let mut tally = sql_pages::run(files, &target, output)?;
+    let scripts = files.iter().filter_map(|file| Some((file.path.as_str(), build_script(file)?)));
     let (on_database, plain): (Vec<_>, Vec<_>) =
         scripts.partition(|(_, script)| script.contains(&format!("${DATABASE}")));
     let mut ran = Vec::new();
@@ -62,42 +70,44 @@ pub(super) fn run(workspace: &Workspace) -> Result<Outcome> {
             }
         }
     }
-    Ok(if tally.failed == 0 { Outcome::Passed(tally) } else { Outcome::Failed(tally, output) })
+    Ok(tally)
 }
 
 /// A page's blocks as one script that stops at the first failure and names its line.
 fn build_script(page: &TextFile) -> Option<String> {
-    let mut script = String::from("set -euo pipefail\n");
-    let mut open = None;
-    let mut found = false;
-    for (at, line) in page.text.lines().enumerate() {
-        let line = line.trim_end();
-        match open {
-            None if [SHELL, CONFIG].contains(&line) => {
-                open = Some(line);
-                found = true;
-                let place = format!("{}:{}", page.path, at + 1);
-                script.push_str(&format!("trap 'echo \"{place}: a command failed\" >&2' ERR\n"));
-                if line == CONFIG {
-                    script.push_str("cat > page.toml <<'END OF PAGE'\n");
-                }
-            }
-            None => {}
-            Some(block) if line == CLOSE => {
-                if block == CONFIG {
-                    script.push_str(
-                        "END OF PAGE\npostrider config check --skip-references page.toml\n",
-                    );
-                }
-                open = None;
-            }
-            Some(_) => {
-                script.push_str(line);
-                script.push('\n');
-            }
+    let mut script = String::new();
+    let mut add = |at: usize, commands: Option<String>| {
+        let place = format!("{}:{}", page.path, at + 1);
+        let trap = format!("trap 'echo \"{place}: a command failed\" >&2' ERR\n");
+        script.extend(commands.map(|commands| trap + &commands));
+    };
+    if page.path.ends_with("/postrider.toml") {
+        add(0, check_configuration(&page.text));
+    } else if page.path.ends_with(".md") {
+        let mut lines = page.text.lines().map(str::trim_end).enumerate();
+        while let Some((at, open)) =
+            lines.find(|(_, line)| *line == SHELL || line.starts_with(TOML))
+        {
+            let block = lines.by_ref().take_while(|(_, line)| *line != CLOSE);
+            let block: String = block.map(|(_, line)| format!("{line}\n")).collect();
+            add(at, if open == SHELL { Some(block) } else { check_configuration(&block) });
         }
     }
-    found.then_some(script)
+    (!script.is_empty()).then(|| format!("set -euo pipefail\n{script}"))
+}
+
+/// Returns the commands that check some TOML, if it describes a source or a sink.
+fn check_configuration(toml: &str) -> Option<String> {
+    if !toml.contains("\nkind ") {
+        return None;
+    }
+    let lacking = FILLERS.iter().filter(|(table, _)| !toml.contains(table));
+    let mut text = toml.to_owned();
+    if !toml.contains("[[route]]") {
+        text.extend(lacking.map(|(table, keys)| format!("{table}\n{keys}\n")));
+    }
+    let check = "postrider config check --skip-references page.toml";
+    Some(format!("cat > page.toml <<'END OF PAGE'\n{text}END OF PAGE\n{check}\n"))
 }
 
 /// Runs a script in a folder of its own; its output, if it failed.

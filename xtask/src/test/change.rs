@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 
-use crate::workspace::{API_FOLDER, TextFile, Workspace, read_output};
+use crate::workspace::{TextFile, Workspace, read_output};
 
 /// These are cheap, and some of them read the whole tree.
 const ALWAYS: &str = "not kind(test) | package(=postrider-misuse)";
@@ -54,7 +54,6 @@ impl Change {
                 Some(name) if Files::RustTests.contain(path) => Some(format!("package(={name})")),
                 Some(name) => Some(format!("rdeps(={name})")),
                 None if Files::Pages.contain(path) || Files::Clients.contain(path) => None,
-                None if is_below(path, &[API_FOLDER]) => None,
                 None => return None,
             });
             // Cargo does not know that a test reads a page or another crate's file by its path.
@@ -146,7 +145,7 @@ mod tests {
 
     #[test]
     fn the_runner_and_unknown_files_affect_everything() {
-        for path in ["Cargo.lock", "xtask/src/main.rs", "releases/1/flags.txt", "new/file"] {
+        for path in ["Cargo.lock", "xtask/src/main.rs", "releases/last.txt", "new/file"] {
             assert_eq!(select(path), None, "{path}");
             assert!(change(path).affects(&[Files::RustAndSql, Files::Pages]), "{path}");
         }

@@ -100,7 +100,7 @@ fn prepare(workspace: &Workspace, args: &Args, scratch: &Path) -> Result<Command
     command.arg("--disk").arg(cache_folder("guest")).arg("--packages").arg(packages);
     command.env("PATH", packagers::search_path()?);
     if args.suites.is_empty() || args.suites.iter().any(|suite| suite == "systemd") {
-        let commit = last_release::list(workspace, 1)?.remove(0).commit;
+        let commit = last_release::read_commit(workspace)?;
         let old_binary = match &args.old_binary {
             Some(binary) => std::path::absolute(binary)?,
             None => last_release::build_binary(workspace, &commit)?,

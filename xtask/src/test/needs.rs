@@ -12,7 +12,7 @@ use postrider_servers::{aws, python};
 
 use super::{
     azure, book, connect, excluded, guest, last_release, packagers, platforms, programs, rusqlite,
-    sdks, semver, servers, system_packages, tools,
+    sdks, servers, system_packages, tools,
 };
 use crate::workspace::Workspace;
 use crate::{clients, process};
@@ -62,11 +62,10 @@ pub(super) enum Need {
     Book,
     Bicep,
     Packagers,
-    /// The commits of the releases, and their Rust programs.
+    /// The commit of the last release, and its Rust programs.
     Releases,
-    /// The crates of the last releases.
+    /// The crates of the last release.
     LastRelease,
-    SemverChecks,
     /// Projects with the oldest and the newest accepted rusqlite, and their crates.
     Rusqlites,
     /// Rust's standard libraries and the crates for Windows and macOS.
@@ -137,12 +136,9 @@ impl Need {
             Self::Packagers => packagers::install().map(|()| packagers::install_kubernetes()),
             Self::Releases => programs::prepare(workspace),
             Self::LastRelease => {
-                for release in last_release::list(workspace, last_release::UPGRADED_FROM)? {
-                    fetch_crates(&last_release::prepare(workspace, &release.commit)?)?;
-                }
-                Ok(())
+                let commit = last_release::read_commit(workspace)?;
+                fetch_crates(&last_release::prepare(workspace, &commit)?)
             }
-            Self::SemverChecks => semver::install(workspace),
             Self::Rusqlites => rusqlite::prepare(workspace),
             Self::Platforms => platforms::install(workspace),
             Self::Guest => guest::install(workspace),

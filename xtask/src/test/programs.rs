@@ -1,4 +1,4 @@
-//! The step `programs`: the Rust programs of each release compile against today's library.
+//! The step `programs`: the Rust programs of the last release compile against today's library.
 //!
 //! They are taken from the release's commit, and become one package in the target folder. Contacts
 //! is its library. All other programs are modules of one test, which never calls them.
@@ -11,12 +11,13 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use super::last_release;
+use super::manual::UpgradeSteps;
 use super::outcome::{Outcome, run_and_tally};
-use crate::checkout::check_out;
 use crate::process;
 use crate::workspace::{TextFile, Workspace};
 
 const CONTACTS: &str = "samples/contacts/";
+const PACKAGE: &str = "released";
 const FACADE: &str = "crates/postrider/";
 /// What the pages' programs use besides the dependencies of Contacts.
 const OTHER_CRATES: [&str; 3] =
@@ -27,26 +28,20 @@ fn find_folder(workspace: &Workspace) -> Result<PathBuf> {
     Ok(workspace.find_target()?.join("programs"))
 }
 
-/// Writes a workspace with one package for each release, and downloads its crates.
+/// Writes a workspace with the programs' package, and downloads its crates.
 pub(super) fn prepare(workspace: &Workspace) -> Result<()> {
     let folder = find_folder(workspace)?;
     if folder.exists() {
         fs::remove_dir_all(&folder).context("remove the programs of the last run")?;
     }
-    let releases = last_release::list(workspace, usize::MAX)?;
-    for release in &releases {
-        let exceptions = workspace.root.join(last_release::FOLDER).join(&release.name);
-        let exceptions = fs::read_to_string(exceptions.join("exceptions.txt")).unwrap_or_default();
-        let checkout = check_out(workspace, &release.commit)?;
-        write_package(&checkout, &exceptions, &folder.join(&release.name))?;
-    }
+    let steps = UpgradeSteps::read(workspace)?;
+    write_package(&last_release::open(workspace)?, &steps, &folder.join(PACKAGE))?;
     // With our versions and profiles, cargo can reuse the build scripts and macros of other builds.
     let own = fs::read_to_string(workspace.root.join("Cargo.toml")).context("read Cargo.toml")?;
     let shared = own.find("[workspace.package]").context("find [workspace.package]")?;
     let shared =
         own[shared..].replace("path = \"", &format!("path = \"{}/", workspace.root.display()));
-    let members = Vec::from_iter(releases.iter().map(|release| &release.name));
-    let manifest = format!("[workspace]\nresolver = \"3\"\nmembers = {members:?}\n\n{shared}");
+    let manifest = format!("[workspace]\nresolver = \"3\"\nmembers = [{PACKAGE:?}]\n\n{shared}");
     fs::write(folder.join("Cargo.toml"), manifest)
         .and_then(|()| fs::copy(workspace.root.join("Cargo.lock"), folder.join("Cargo.lock")))
         .context("write the programs' workspace")?;
@@ -61,22 +56,18 @@ pub(super) fn check(workspace: &Workspace) -> Result<Outcome> {
     run_and_tally("programs", check.current_dir(find_folder(workspace)?))
 }
 
-/// Writes a release's package into a folder that has the release's name.
-fn write_package(checkout: &Workspace, exceptions: &str, folder: &Path) -> Result<()> {
-    let release = folder.file_name().context("name the release's folder")?.to_string_lossy();
-    let sources = checkout.read_files()?;
+fn write_package(checkout: &Workspace, steps: &UpgradeSteps, folder: &Path) -> Result<()> {
+    let mut sources = checkout.read_current_files()?;
+    sources.retain(|file| !steps.break_file(&file.path));
     let mut files = extract_programs(&sources);
     for kind in ["contacts/", "examples/", "pages/"] {
-        ensure!(files.keys().any(|path| path.starts_with(kind)), "{release} has no {kind}");
+        ensure!(files.keys().any(|path| path.starts_with(kind)), "the last release has no {kind}");
     }
     let features = list_features(&checkout.read_metadata()?, &files)?;
     let contacts = sources.iter().find(|file| file.path == format!("{CONTACTS}Cargo.toml"));
-    let mut contacts = contacts.context("find the manifest of Contacts")?.text.clone();
-    for feature in exceptions.lines().filter_map(|line| line.strip_prefix("programs: feature ")) {
-        contacts = contacts.replace(&format!("\n{feature} = "), "\n# ");
-    }
-    files.insert("programs.rs".to_owned(), format_root(&release, &files));
-    files.insert("Cargo.toml".to_owned(), format_manifest(&release, &contacts, &features));
+    let contacts = &contacts.context("find the manifest of Contacts")?.text;
+    files.insert("programs.rs".to_owned(), format_root(&files));
+    files.insert("Cargo.toml".to_owned(), format_manifest(contacts, &features));
     for (path, text) in files {
         let path = folder.join(path);
         path.parent()
@@ -91,7 +82,7 @@ fn write_package(checkout: &Workspace, exceptions: &str, folder: &Path) -> Resul
 fn extract_programs(sources: &[TextFile]) -> BTreeMap<String, String> {
     let mut files = BTreeMap::new();
     let mut tests = Vec::new();
-    for TextFile { path, text } in sources.iter().filter(|at| !at.path.starts_with("releases/")) {
+    for TextFile { path, text } in sources {
         let mut blocks = Vec::new();
         if let Some(name) = path.strip_prefix(&format!("{CONTACTS}src/")) {
             files.insert(format!("contacts/{name}"), text.clone());
@@ -171,8 +162,8 @@ fn list_features(metadata: &Value, files: &BTreeMap<String, String>) -> Result<B
     Ok(features.keys().filter(|name| is_needed(name) && !is_default(name)).cloned().collect())
 }
 
-fn format_root(release: &str, files: &BTreeMap<String, String>) -> String {
-    let mut text = format!("extern crate programs_{release} as postrider_sample_contacts;\n\n");
+fn format_root(files: &BTreeMap<String, String>) -> String {
+    let mut text = format!("extern crate {PACKAGE} as postrider_sample_contacts;\n\n");
     for path in files.keys().filter(|at| !at.starts_with("contacts/") || *at == "contacts/main.rs")
     {
         let module = path.trim_end_matches(".rs").replace('/', "_");
@@ -182,7 +173,7 @@ fn format_root(release: &str, files: &BTreeMap<String, String>) -> String {
 }
 
 /// Takes the features and dependencies from the manifest of Contacts.
-fn format_manifest(release: &str, contacts: &str, features: &BTreeSet<String>) -> String {
+fn format_manifest(contacts: &str, features: &BTreeSet<String>) -> String {
     let read_table = |name: &str| -> String {
         let lines = contacts.lines().skip_while(|line| *line != name).skip(1);
         let lines = lines.take_while(|line| !line.starts_with('['));
@@ -192,8 +183,8 @@ fn format_manifest(release: &str, contacts: &str, features: &BTreeSet<String>) -
     let others = OTHER_CRATES.map(|name| format!("{name}.workspace = true\n")).concat();
     format!(
         r#"[package]
-name = "programs-{release}"
-description = "The Rust programs of release {release}"
+name = "{PACKAGE}"
+description = "The Rust programs of the last release"
 edition = "2024"
 license.workspace = true
 publish = false
@@ -240,7 +231,6 @@ mod tests {
                 "#[cfg_attr(f, doc = \"```\")]\n/// fn main() {}\n/// ```",
             ),
             ("docs/d.md", "```rust\nfn main() {}\n```\n```rust\n#[cfg(test)]\nmod e {}\n```\n"),
-            ("releases/1/programs/README.md", "```rust\nold();\n```\n"),
         ];
         let sources = sources.map(|(path, text)| TextFile { path: path.into(), text: text.into() });
         let expected = [

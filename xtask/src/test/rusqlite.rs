@@ -1,5 +1,5 @@
 //! The step `rusqlite`: `hello_outbox` delivers its event with the oldest accepted rusqlite,
-//! and `postrider-app` compiles with the newest.
+//! and the libraries compile with the newest.
 //!
 //! The workspace's lock file has neither, so each is a project of its own.
 
@@ -51,8 +51,10 @@ pub(super) fn prepare(workspace: &Workspace) -> Result<()> {
 fn prepare_newest(workspace: &Workspace, folder: PathBuf) -> Result<()> {
     let manifest = format!(
         "[package]\nname = 'shop'\nedition = '2024'\n[workspace]\n[dependencies]\n\
-         postrider-app = {{ path = {:?}, features = ['rusqlite'] }}\n",
-        workspace.root.join("crates/client/app")
+         postrider-app = {{ path = {:?}, features = ['rusqlite'] }}\n\
+         postrider.path = {:?}\n",
+        workspace.root.join("crates/client/app"),
+        workspace.root.join("crates/postrider")
     );
     let _ = fs::remove_file(folder.join("Cargo.lock"));
     fs::create_dir_all(folder.join("src"))

@@ -15,11 +15,11 @@ use super::parts::{ALL_SERVERS, Part};
 use super::skips::Skips;
 use super::tally::Tally;
 use super::{
-    azure, blocks, book, clippy, contacts, excluded, guest, junit, last_release, marks, network,
-    packagers, platforms, programs, rusqlite, scripts, semver, sign_in, tools,
+    azure, blocks, book, clippy, contacts, excluded, guest, junit, last_release, manual, marks,
+    network, packagers, platforms, programs, rusqlite, rustdoc, scripts, sign_in, tools,
 };
 use crate::workspace::{WHOLE_WORKSPACE, Workspace};
-use crate::{api, clients, process, tidy};
+use crate::{clients, process, tidy};
 
 /// The command that runs a step. `cargo xtask test --full` runs those of all three.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -119,22 +119,22 @@ pub(super) const STEPS: &[Step] = &[
     Step::new(Lint, "deny", "licences, banned crates, sources", |at, _| deny(at))
         .needs(&[Need::CosmosCrates, Need::Deny])
         .ignores(&[Pages, Clients, RustAndSql]),
-    Step::new(Lint, "doc", "rustdoc has no warnings, and the API lists are current", |at, _| {
-        build_documentation(at)
-    })
-    .needs(&[Compilers])
-    .ignores(&[Clients, RustTests]),
+    Step::new(Lint, "doc", "rustdoc has no warnings", |at, _| rustdoc::check(at))
+        .needs(&[Compilers])
+        .ignores(&[Clients, RustTests]),
     Step::new(Test, "network", "the tests can reach loopback only", |at, _| Ok(network::check(at)))
         .needs(&[Need::Namespace]),
     Step::new(Test, "build", "the programs and the tests", build),
-    Step::new(Test, "api", "no released item is gone, and no internal one is new", |at, _| {
-        check_frozen_api(at)
+    Step::new(Test, "manual", "the last release's names, pages and files work", |at, _| {
+        manual::check(at)
     })
-    .of("releases", &[Compilers])
-    .ignores(&[Pages, Clients, RustTests]),
-    Step::new(Test, "programs", "the releases' Rust programs compile", |at, _| programs::check(at))
-        .of("releases", &[Need::Releases])
-        .ignores(&[Pages, Clients, RustTests]),
+    .of("releases", &[Compilers, Tools, Python, Postgres, Need::Releases])
+    .ignores(&[Clients, RustTests]),
+    Step::new(Test, "programs", "the last release's Rust programs compile", |at, _| {
+        programs::check(at)
+    })
+    .of("releases", &[Need::Releases])
+    .ignores(&[Clients, RustTests]),
     Step::new(Test, "test", "unit and integration tests", run_tests)
         .needs(&[Nextest])
         .with_servers(),
@@ -205,28 +205,22 @@ pub(super) const STEPS: &[Step] = &[
         run_smoke(at, "bench", "postrider-bench", &["all", "--smoke"])
     })
     .of("faults", ALL_SERVERS),
-    Step::new(
-        Full,
-        "upgrade",
-        "upgrades from the last two releases, and their events",
-        run_upgrades,
-    )
-    .of(
-        "releases",
-        &[Nextest, Compilers, Tools, Postgres, Mysql, Cosmos, Need::Prometheus, Need::LastRelease],
-    ),
-    Step::new(
-        Full,
-        "callers",
-        "no error that the last two releases did not raise",
-        compare_callers,
-    )
-    .of("releases", &[Compilers, Postgres, Mysql, Need::Clients, Need::LastRelease])
-    .with_servers(),
-    Step::new(Full, "semver", "cargo semver-checks against the last release", |at, _| {
-        semver::check(at)
-    })
-    .of("releases", &[Compilers, Need::LastRelease, Need::SemverChecks]),
+    Step::new(Full, "upgrade", "an upgrade from the last release, and its events", run_upgrades)
+        .of("releases", UPGRADE_NEEDS),
+];
+
+const UPGRADE_NEEDS: &[Need] = &[
+    Nextest,
+    Compilers,
+    Tools,
+    Postgres,
+    Mysql,
+    Cosmos,
+    Need::Kafka,
+    Need::Rabbitmq,
+    Need::Redis,
+    Need::Prometheus,
+    Need::LastRelease,
 ];
 
 const NO_PART: &str = "no part can run on this machine";
@@ -304,32 +298,6 @@ fn deny(workspace: &Workspace) -> Result<Outcome> {
     }
 }
 
-fn build_documentation(workspace: &Workspace) -> Result<Outcome> {
-    let packages = workspace.list_packages()?;
-    api::document(workspace, &Vec::from_iter(packages.into_values()))?;
-    if let Some(reason) = api::explain_wrong_toolchain(workspace)? {
-        return Ok(Outcome::NotRun(format!("the documentation has no warnings, but {reason}")));
-    }
-    let changes = api::check(workspace)?;
-    if changes.is_empty() {
-        return Ok(Outcome::Passed(Tally::default()));
-    }
-    let remedy = "the public API has changed; if you meant that, run `cargo xtask api`\n";
-    Ok(Outcome::Failed(Tally::default(), changes + remedy))
-}
-
-fn check_frozen_api(workspace: &Workspace) -> Result<Outcome> {
-    if let Some(reason) = api::explain_wrong_toolchain(workspace)? {
-        return Ok(Outcome::NotRun(reason));
-    }
-    let gone = api::check_frozen(workspace)? + &api::check_internal(workspace)?;
-    Ok(if gone.is_empty() {
-        Outcome::Passed(Tally::default())
-    } else {
-        Outcome::Failed(Tally::default(), gone)
-    })
-}
-
 fn run_tests(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
     if plan.parts.is_empty() {
         return Ok(Outcome::NotRun(NO_PART.to_owned()));
@@ -363,47 +331,15 @@ fn run_aged_tests(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
     junit::run(workspace, plan, &mut command)
 }
 
-/// Runs the tests that need a release's real binary, once for each of the last releases.
+/// Runs the tests that need the last release's real binary.
 fn run_upgrades(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
     const TESTS: &str = "package(postrider-cli) & (test(/^rolling_upgrade::/) \
-        | test(/^releases::events::(changes|outboxes)::/) | test(a_relay_of_another_version))";
-    let mut total = Tally::default();
-    let mut failures = Vec::new();
-    for release in last_release::list(workspace, last_release::UPGRADED_FROM)? {
-        let binary = last_release::build_binary(workspace, &release.commit)?;
-        let folder = workspace.root.join(last_release::FOLDER).join(&release.name);
-        let has_mysql = folder.join("stores/mysql.txt").exists();
-        let filter = format!("{TESTS}{}", if has_mysql { "" } else { " & not test(mysql)" });
-        let mut command = nextest(workspace, plan);
-        command.args(["--run-ignored=all", "-E", &filter]);
-        command.env("POSTRIDER_OLD_BINARY", binary).env("POSTRIDER_OLD_RELEASE", &release.name);
-        let tally = match junit::run(workspace, plan, &mut command)? {
-            Outcome::Passed(tally) => tally,
-            Outcome::Failed(tally, output) => {
-                failures.push(format!("from {}:\n{output}", release.name));
-                tally
-            }
-            outcome @ Outcome::NotRun(_) => return Ok(outcome),
-        };
-        total.passed += tally.passed;
-        total.failed += tally.failed;
-    }
-    if failures.is_empty() {
-        return Ok(Outcome::Passed(total));
-    }
-    Ok(Outcome::Failed(total, failures.concat()))
-}
-
-/// Runs one workload of callers on the schemas and Python packages of the releases and of today.
-fn compare_callers(workspace: &Workspace, _: &Plan) -> Result<Outcome> {
-    let mut command = clients::run_module(workspace, "clients.kit.releases");
-    command.arg("--today").arg(&workspace.root);
-    command.arg(build_test_binaries(workspace)?.join("postrider"));
-    for release in last_release::list(workspace, last_release::UPGRADED_FROM)? {
-        command.arg("--release").arg(last_release::prepare(workspace, &release.commit)?.root);
-        command.arg(last_release::build_binary(workspace, &release.commit)?);
-    }
-    run_and_tally("callers", &mut command)
+        | test(/^releases::events::(brokers|changes|outboxes)::/) \
+        | test(a_relay_of_another_version))";
+    let binary = last_release::build_binary(workspace, &last_release::read_commit(workspace)?)?;
+    let mut command = nextest(workspace, plan);
+    command.args(["--run-ignored=all", "-E", TESTS]).env("POSTRIDER_OLD_BINARY", binary);
+    junit::run(workspace, plan, &mut command)
 }
 
 /// The randomized tests of loss have a short form by default. These counts give the long one.

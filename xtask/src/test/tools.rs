@@ -128,7 +128,7 @@ pub(super) fn compile_cargo_command(
     // Its build is not this workspace's: cargo picks a temporary folder and removes it.
     install.env_remove("CARGO_TARGET_DIR").env("CARGO_PROFILE_DEV_DEBUG", "false");
     install.args(["install", "--locked", "--debug", package, "--version", version]);
-    // cargo-semver-checks optimises its dependencies even in a debug build, which is slow.
+    // A command may ask to optimise its dependencies even in a debug build, which is slow.
     install.args(["--config", r#"profile.dev.package."*".opt-level=0"#]);
     process::require(&format!("cargo install {package}"), install.arg("--root").arg(tools_folder()))
         .map(drop)

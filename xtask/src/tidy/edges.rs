@@ -5,7 +5,7 @@
 use serde_json::Value;
 
 use super::finding::Finding;
-use crate::workspace::{TextFile, is_frozen, strip_layer};
+use crate::workspace::{TextFile, strip_layer};
 
 const PAGE: &str = "crates/README.md";
 const HEAD: &str = "| crate | may use | its tests may also use |";
@@ -55,9 +55,6 @@ fn check_package(package: &Value, metadata: &Value, rows: &[Row<'_>]) -> Vec<Fin
     let path = manifest.strip_prefix(root).unwrap_or(manifest).trim_start_matches('/');
     let folder = &folder_name(path.trim_end_matches("/Cargo.toml"));
     let mut findings = Vec::new();
-    if is_frozen(path) {
-        return findings;
-    }
     if as_text(&package["name"]) != crate_name(folder) {
         let remedy = format!("the crate in this folder is called {}", crate_name(folder));
         findings.push(Finding::new(path, 1, "crate name", remedy));
