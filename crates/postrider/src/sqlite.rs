@@ -1,5 +1,5 @@
 //! The relay's store, and documents, in an SQLite file. Any number of threads and processes of one
-//! machine may share the file. It works with rusqlite 0.32 to 0.44.
+//! machine may share the file. It works with rusqlite 0.32 to 0.43.
 //!
 //! Append with [`app::Outbox`](crate::app::Outbox), and receive with an
 //! [`app::Inbox`](crate::app::Inbox).
