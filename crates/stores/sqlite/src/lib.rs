@@ -2,7 +2,7 @@
 //! processes of one machine may share.
 //!
 //! An application appends and receives with the `Outbox` and the `Inbox` of `postrider-app`. This
-//! crate is for embedding the relay, which needs rusqlite 0.32 to 0.44.
+//! crate is for embedding the relay, which needs rusqlite 0.32 to 0.43.
 //!
 //! Invariant: SQLite has one writer at a time, so the order of writing under its lock is the order
 //! of the feed; nothing is ordered by a clock.

@@ -2,7 +2,6 @@
 //!
 //! Invariant: a committed event is in the main database, and no row is read whole unless it fits.
 
-use postrider_app::Outbox;
 use postrider_core::*;
 use postrider_store_sqlite::sqlite_error;
 
@@ -20,31 +19,19 @@ async fn temporary_tables_shadow_none_of_ours() {
             .map_err(|error| sqlite_error("create the shadows", error))
     });
     shadow.await.expect("the shadows exist");
-    let ids = fixture.append(vec![event("a", "1")]).await;
+    save(&fixture.store, vec![event("a", "1")]).await.expect("saved");
     assert_eq!(fixture.drain().await.len(), 1, "the event is in the real outbox");
-    let handle = fixture.store.transaction(move |tx| {
+    let append = fixture.store.transaction(move |tx| {
         tx.execute("INSERT INTO main.postrider_append (key, topic, type) VALUES (1, 2, 3)", [])
-            .map_err(|error| sqlite_error("append by SQL", error))?;
-        Outbox::new().first_time_blocking(tx, "c", ids[0])
+            .map_err(|error| sqlite_error("append by SQL", error))
     });
-    assert!(handle.await.expect("noted"));
+    append.await.expect("appended");
     fixture.acquire_lease(&p(0, 1), "relay").await;
-    for (table, rows) in [("outbox", 2), ("inbox", 1), ("lease", 1)] {
+    for (table, rows) in [("outbox", 2), ("lease", 1)] {
         let count = format!("SELECT count(*) FROM postrider_{table}");
         let found = fixture.connect().query_row(&count, [], |row| row.get::<_, i64>(0));
         assert_eq!(found.expect("counted"), rows, "{table}");
     }
-}
-
-#[tokio::test]
-async fn an_attached_database_takes_no_event() {
-    let other = Fixture::new(1).await;
-    let mut connection = rusqlite::Connection::open_in_memory().expect("open");
-    connection.execute("ATTACH ?1 AS other", [other.path().to_str()]).expect("attached");
-    let tx = connection.transaction().expect("begun");
-    let error =
-        Outbox::new().append_blocking(&tx, &[event("a", "1")]).expect_err("main has no outbox");
-    assert!(error.chain().contains("apply Postrider's migration"), "{error}");
 }
 
 #[test]

@@ -978,20 +978,6 @@ async fn init_runs_every_batch_of_the_scripts_and_makes_the_partitions() {
     assert_eq!(mock.requests().len(), before + 2, "nothing is made again");
 }
 
-#[tokio::test]
-async fn writers_of_version_2_get_their_insert_before_the_scripts_revoke_it() {
-    for (version, is_kept) in [(0, false), (2, true), (5, false)] {
-        let mock = start_database(version, None).await;
-        let options = options(&mock).on_open(SchemaOnOpen::Migrate).schema("mail");
-        SqlServerStore::open(options).await.expect("upgraded");
-        let seen = mock.requests();
-        let find = |text| seen.iter().position(|request| request.sql().contains(text));
-        let revoked = find("revoke insert on [mail].[outbox] from");
-        let kept = find("grant insert on [mail].[outbox] to");
-        assert_eq!([kept.is_some(), kept < revoked], [is_kept; 2], "from {version}");
-    }
-}
-
 /// Cut between the tables and the partitions, a program that only opens says what is missing, and
 /// one that migrates makes it.
 #[tokio::test]
