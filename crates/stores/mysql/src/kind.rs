@@ -51,8 +51,10 @@ impl SourceAdapter for MySqlKind {
         let Ok(address) = MySqlConfig::read(section).parse_address() else { return Vec::new() };
         let mut notices = Vec::new();
         if address.verify == Some(Verify::Nothing) {
-            notices.push(codes::CONFIG_WEAK.notice("url: this ssl-mode accepts any certificate, so a fake server could steal the \
-                 password").with_remedy("use ssl-mode=VERIFY_IDENTITY, or set ca_file"));
+            let problem = "url: this ssl-mode accepts any certificate, so a fake server could \
+                steal the password";
+            let remedy = "use ssl-mode=VERIFY_IDENTITY, or set ca_file";
+            notices.push(codes::CONFIG_WEAK.notice(problem).with_remedy(remedy));
         }
         if !address.ignored.is_empty() {
             let names = address.ignored.join(", ");

@@ -125,13 +125,14 @@ impl FileWatch {
         };
         if found.database == open.database {
             return Err(self.describe("lost its -wal or -shm file while in use").with_remedy(
-                "back up the database file, restart all \
-                 programs that use it, and run PRAGMA integrity_check",
+                "back up the database file, restart all programs that use it, and run PRAGMA \
+                 integrity_check",
             ));
         }
         if found.has_log_of(&open) {
-            return Err(self.describe("was replaced, but the old -wal and -shm files are still there and would damage \
-                 it").with_remedy("remove these two files"));
+            let problem =
+                "was replaced, but the old -wal and -shm files are still there and would damage it";
+            return Err(self.describe(problem).with_remedy("remove these two files"));
         }
         let since = match candidate {
             Some((file, since)) if file == found.database => since,
