@@ -9,7 +9,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use postrider_core::{Error, Event, Headers, Record, Result, Secret, TRACEPARENT, TRACESTATE};
+use postrider_core::{
+    Error, Event, Headers, Notice, Record, Result, Secret, TRACEPARENT, TRACESTATE,
+};
 
 use crate::config::{MessageConfig, Names};
 use crate::encoder::{ATTRIBUTES, Encoder, Encoding};
@@ -99,7 +101,7 @@ impl Composer {
             headers: Vec::new(),
             properties: Vec::new(),
             content_type: None,
-            body: body.map_err(|error| Error::for_setting("body", error.chain()))?,
+            body: body.map_err(|error| blame_setting("body", &error.to_notice()))?,
         };
         composer.with_headers("headers", &config.headers)
     }
@@ -250,10 +252,15 @@ fn parse_table<'a>(
             let problem = format!("{name} differs from another name only in case");
             return Err(Error::for_setting(key, problem).with_remedy("remove one of them"));
         }
-        seen.insert(name, text.expose()).map_err(|error| Error::for_setting(key, error))?;
+        seen.insert(name, text.expose()).map_err(|error| blame_setting(key, &error.to_notice()))?;
         let template = ValueTemplate::parse(text.expose());
-        let refuse = |it: Error| Error::for_setting(key, format!("{name}: {}", it.chain()));
+        let refuse = |it: Error| blame_setting(key, &it.to_notice().prefixed(&format!("{name}: ")));
         Ok((&**name, template.map_err(refuse)?))
     };
     table.iter().map(parse).collect()
+}
+
+/// Returns an error of the setting `key` that keeps the notice's remedy.
+fn blame_setting(key: &str, why: &Notice) -> Error {
+    Error::for_setting(key, why.problem()).with_remedy(why.remedy().unwrap_or_default())
 }
