@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use axum::Router;
+use postrider_app::Outbox;
 use postrider_core::{
     BatchLimit, ConsumerName, ContentType, Error, EventType, Feed, FeedPage, Key, LaterEvents,
     ListedPartition, NewEvent, NewEventBuilder, PartitionId, PollInterval, Position, RelayStore,
@@ -119,11 +120,11 @@ impl Store {
     pub(crate) async fn append_events(&self, events: Vec<NewEvent>) {
         match self {
             Self::Sqlite(store, _) => {
-                let outbox = store.outbox();
-                store.transaction(move |tx| outbox.append(tx, &events)).await.unwrap();
+                let outbox = Outbox::new();
+                store.transaction(move |tx| outbox.append_blocking(tx, &events)).await.unwrap();
             }
             Self::Postgres(store, _) => {
-                let outbox = store.outbox();
+                let outbox = Outbox::new();
                 let appending = store.transaction(move |tx| {
                     Box::pin(async move { outbox.append(tx, &events).await })
                 });
