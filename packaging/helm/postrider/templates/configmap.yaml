@@ -1,4 +1,4 @@
-{{- /* `helm upgrade --reuse-values` from an older chart has neither `console` nor `ipv6`. */}}
+{{- /* Helm removes a value that is set to null, so `console` and `ipv6` may be missing. */}}
 {{- $console := .Values.console | default dict }}
 {{- if and (or .Values.metrics.tokenKey $console.tokenKey) (not .Values.secretName) }}
 {{- fail "a tokenKey names a key of a Secret; set secretName" }}

@@ -1,4 +1,4 @@
-{{- /* `helm upgrade --reuse-values` from an older chart has no value `fleet`. */}}
+{{- /* Helm removes a value that is set to null, so `fleet` may be missing. */}}
 {{- $fleet := .Values.fleet | default dict }}
 {{- $folder := include "postrider.membersFolder" . }}
 {{- if and (or $fleet.members $fleet.secretName) (not $folder) }}
