@@ -91,15 +91,14 @@ pub(crate) fn delivery_error(code: Code, topic: &str, health: (bool, Option<Stri
 
 fn classify_delivery(code: Code, topic: &str, health: (bool, Option<String>)) -> Error {
     let (all_down, last_error) = health;
+    let denied = || format!("the user may not write to the topic {topic}");
     let error = match code {
         // The next call's check of the topic shows whether it stays missing.
         _ if is_missing(code) => return unroutable_error(Unroutable::Retry, topic),
         Code::InvalidTopic => Error::permanent(format!("{topic} is not a valid topic name")),
-        Code::TopicAuthorizationFailed => {
-            Error::throttled(format!("the user may not write to the topic {topic}"))
-                .with_remedy("grant it Write and Describe")
-                .with_code(codes::KAFKA_WRITE_RIGHT)
-        }
+        Code::TopicAuthorizationFailed => Error::throttled(denied())
+            .with_remedy("grant it Write and Describe")
+            .with_code(codes::KAFKA_WRITE_RIGHT),
         Code::InvalidRecord => Error::permanent(format!(
             "the broker rejected the record for the topic {topic}: validation failed"
         ))
@@ -113,19 +112,17 @@ fn classify_delivery(code: Code, topic: &str, health: (bool, Option<String>)) ->
         ))
         .with_remedy("check the clocks, or set record_time = \"sent\""),
         Code::PolicyViolation => Error::throttled(format!(
-            "the broker rejected the record for the topic {topic}: it \
-                 violates a policy of the broker"
+            "the broker rejected the record for the topic {topic}: it violates a policy of the \
+             broker"
         ))
         .with_code(codes::KAFKA_RECORD),
         // Brokers give a producer id only to a login that may write to some topic.
-        Code::ClusterAuthorizationFailed => {
-            Error::transient(format!("the user may not write to the topic {topic}"))
-                .with_remedy(
-                    "grant it Write and Describe (before Kafka 2.8, also IdempotentWrite on the \
-                     cluster)",
-                )
-                .with_code(codes::KAFKA_WRITE_RIGHT)
-        }
+        Code::ClusterAuthorizationFailed => Error::transient(denied())
+            .with_remedy(
+                "grant it Write and Describe (before Kafka 2.8, also IdempotentWrite on the \
+                 cluster)",
+            )
+            .with_code(codes::KAFKA_WRITE_RIGHT),
         Code::NotEnoughReplicas | Code::NotEnoughReplicasAfterAppend | Code::ISRInsufficient => {
             Error::throttled(format!("the topic {topic} has too few in-sync replicas now"))
                 .with_code(codes::KAFKA_IN_SYNC)

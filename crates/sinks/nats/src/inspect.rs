@@ -139,24 +139,14 @@ pub(crate) fn advise_on_stream(
         );
     }
     if config.storage == "memory" {
-        advice.push(
-            codes::NATS_STORAGE
-                .notice(
-                    "the stream uses memory storage, so confirmed events are lost when the server \
-                     stops",
-                )
-                .with_remedy("use file storage"),
-        );
+        let problem = "the stream uses memory storage, so confirmed events are lost when the \
+                       server stops";
+        advice.push(codes::NATS_STORAGE.notice(problem).with_remedy("use file storage"));
     }
     if config.persist_mode == "async" {
-        advice.push(
-            codes::NATS_STORAGE
-                .notice(
-                    "persist_mode is async: events are confirmed before they are stored, so a \
-                     server crash can lose the latest ones",
-                )
-                .with_remedy("use the default mode"),
-        );
+        let problem = "persist_mode is async: events are confirmed before they are stored, so a \
+                       server crash can lose the latest ones";
+        advice.push(codes::NATS_STORAGE.notice(problem).with_remedy("use the default mode"));
     }
     let window = Duration::from_nanos(config.duplicate_window_ns);
     if window < retry_time {

@@ -295,26 +295,17 @@ impl AdviceBuilder<'_> {
             "the relay must catch up from the table"
         };
         if settings.keep == "-1" {
-            found.push(
-                codes::WAL_KEEP_SIZE
-                    .notice(
-                        "max_slot_wal_keep_size is -1, so WAL can fill the server's disk while no \
-                         relay reads",
-                    )
-                    .with_remedy(format!(
-                        "give that parameter a limit. If the slot exceeds the limit, {after_loss}"
-                    )),
-            );
+            let problem = "max_slot_wal_keep_size is -1, so WAL can fill the server's disk while \
+                           no relay reads";
+            let remedy =
+                format!("give that parameter a limit. If the slot exceeds the limit, {after_loss}");
+            found.push(codes::WAL_KEEP_SIZE.notice(problem).with_remedy(remedy));
         }
         if settings.sender_timeout == "0" {
-            found.push(
-                codes::WAL_SENDER_TIMEOUT
-                    .notice(
-                        "wal_sender_timeout is 0: if a relay's host dies, its slot stays in use \
-                         until TCP times out",
-                    )
-                    .with_remedy("set it, for example to the default of 60s"),
-            );
+            let problem = "wal_sender_timeout is 0: if a relay's host dies, its slot stays in use \
+                           until TCP times out";
+            let remedy = "set it, for example to the default of 60s";
+            found.push(codes::WAL_SENDER_TIMEOUT.notice(problem).with_remedy(remedy));
         }
         if let Some(timeout) = &settings.idle_timeout {
             found.push(codes::SLOT_IDLE_TIMEOUT.notice(format!(
@@ -337,14 +328,10 @@ impl AdviceBuilder<'_> {
         }
         let unsynchronized = settings.synchronized.as_deref() == Some("");
         if settings.standbys && settings.failover == Some(true) && unsynchronized {
-            found.push(
-                codes::SLOT_FAILOVER
-                    .notice(
-                        "synchronized_standby_slots is empty, so a failover can lose rows whose \
-                         events were already sent",
-                    )
-                    .with_remedy("list the standbys' physical slots in that setting"),
-            );
+            let problem = "synchronized_standby_slots is empty, so a failover can lose rows whose \
+                           events were already sent";
+            let remedy = "list the standbys' physical slots in that setting";
+            found.push(codes::SLOT_FAILOVER.notice(problem).with_remedy(remedy));
         }
         if let Some(times) = settings.spill_txns {
             found.push(

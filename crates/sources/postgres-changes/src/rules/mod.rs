@@ -161,11 +161,9 @@ fn check_exclude(tables: &TableConfigs, exclude: &[String]) -> Result<()> {
                 .with_remedy("write it as in \"public.orders\""));
         }
         if let Some(index) = tables.0.iter().position(|rule| is_like(pattern, &rule.name)) {
-            return Err(Error::permanent(format!(
-                "table[{index}].name: {pattern:?} in `exclude` cancels this entry"
-            ))
-            .with_remedy("remove one of the two")
-            .with_key("table"));
+            let problem = format!("{pattern:?} in `exclude` cancels this entry");
+            return Err(Error::for_setting(&format!("table[{index}].name"), problem)
+                .with_remedy("remove one of the two"));
         }
     }
     Ok(())
