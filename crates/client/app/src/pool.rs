@@ -13,7 +13,8 @@ use crate::adapter::AsyncTransaction;
     note = "turn on the feature `r2d2`, or put a single connection into a `Mutex`"
 )]
 pub trait Pool {
-    /// What a handler gets. A `&mut` of it must implement [`Transaction`](crate::adapter::Transaction).
+    /// What a handler gets. A `&mut` of it must implement
+    /// [`Transaction`](crate::adapter::Transaction).
     type Connection;
 
     /// Returns a connection that nobody else uses until it is dropped.

@@ -126,8 +126,8 @@ where
 }
 
 impl<P> Inbox<P> {
-    /// Returns the inbox of a consumer, whose name you choose. It takes a [`Pool`](crate::adapter::Pool)
-    /// or an [`AsyncPool`].
+    /// Returns the inbox of a consumer, whose name you choose. It takes a
+    /// [`Pool`](crate::adapter::Pool) or an [`AsyncPool`].
     pub fn new(pool: P, consumer: impl Into<String>) -> Self {
         let options = Options {
             consumer: consumer.into(),
