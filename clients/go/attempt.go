@@ -30,7 +30,7 @@ func (tx *Tx) change(ctx context.Context, s statement, args ...any) (bool, error
 	return result == "true" || result == "1", err
 }
 
-// findCursorName gives the first filter the consumer's own row, whose stored cursor names no filter.
+// findCursorName gives the first filter the consumer's own row, whose cursor names no filter.
 func (tx *Tx) findCursorName(ctx context.Context, consumer, filter string) (string, error) {
 	owner := nameRow("filter", consumer, "")
 	if isFirst, err := tx.change(ctx, saveCursor, owner, filter, ""); isFirst || err != nil {

@@ -33,7 +33,7 @@ internal sealed record InboxRows(Outbox Outbox, DbTransaction Tx, CancellationTo
     public async Task<bool> SaveCursorAsync(string name, string next, string previous) =>
         await RunAsync(sql => sql.SaveCursor, name, next, previous).ConfigureAwait(false) is "true" or "1";
 
-    /// <summary>The first filter keeps the consumer's own row, whose stored cursor names no filter.</summary>
+    /// <summary>The first filter keeps the consumer's own row, whose cursor names no filter.</summary>
     public async Task<string> FindCursorNameAsync(string consumer, string filter)
     {
         var owner = Name("filter", consumer, "");

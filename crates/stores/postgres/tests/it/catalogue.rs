@@ -7,9 +7,10 @@ use postrider_store_postgres::{PayloadType, PostgresConfig, PostgresStore};
 use crate::roles::{Role, grant};
 use crate::support::create_database;
 
-/// Each release, with the version of its schema.
-pub(crate) const RELEASES: [(&str, u16); 6] = [
+/// Each release's dump, and that of an interrupted upgrade, with the version of its schema.
+pub(crate) const RELEASES: [(&str, u16); 7] = [
     ("e951e3c", 12),
+    ("bf56379-half-way", 13),
     ("1516d68", 19),
     ("b25f9ff", 20),
     ("4f29d04", 21),
@@ -46,7 +47,7 @@ const OWN_OUTBOXES: &str = "SELECT * FROM postrider.list_built_outboxes() WHERE 
 
 #[tokio::test]
 async fn an_upgrade_from_each_release_equals_a_new_installation() {
-    for (release, _) in RELEASES {
+    for (release, from) in RELEASES {
         let database = create_database(Version::V15).await;
         database.psql(&dumps::read_postgres(release)).expect("restore");
         let parts = ["writer", "reader", "relay", "documents", "inbox"];
@@ -70,8 +71,7 @@ async fn an_upgrade_from_each_release_equals_a_new_installation() {
         database.psql(&setup).expect("repeat the setup");
         // A table that the first release adopted still reads with each session's own settings.
         let [upgraded, new] = [upgraded, describe(&database)].map(|text| {
-            let is_compared =
-                |line: &&str| release != "e951e3c" || !line.starts_with("text settings");
+            let is_compared = |line: &&str| from > 13 || !line.starts_with("text settings");
             Vec::from_iter(text.lines().filter(is_compared)).join("\n")
         });
         println!("release {release}");

@@ -5,7 +5,6 @@
 
 use std::time::{Duration, Instant};
 
-use postrider_app::Outbox;
 use postrider_core::{
     BatchLimit, ConsumerName, ContentType, Entry, ErrorKind, EventType, Feed, Key, NewEvent,
     Position, Result, Topic,
@@ -26,11 +25,7 @@ pub(crate) async fn append(store: &PostgresStore, key: &str) -> Result<()> {
     let event = NewEvent::builder(Key::new(key)?, topic, event_type)
         .payload(ContentType::new("text/plain")?, &b"{}"[..])
         .build()?;
-    store
-        .transaction(|tx| {
-            Box::pin(async move { Outbox::new().append(tx, &[event]).await.map(drop) })
-        })
-        .await
+    crate::support::save_events(store, &[event]).await
 }
 
 /// All keys of a feed, read once.

@@ -11,7 +11,7 @@ use crate::connections::query_text;
 use crate::rights::ATTEMPTS;
 use crate::support::{
     Fixture, builder, consumer, create_database, event, on_both_versions, open_session, p,
-    query_value,
+    query_value, save_events,
 };
 
 on_both_versions! {
@@ -31,8 +31,9 @@ async fn use_store(fixture: &Fixture) {
     let store = &fixture.store;
     let id = EventId::from_uuid(uuid::Uuid::new_v4());
     let json = ContentType::new("application/json").expect("valid");
-    fixture.append(vec![builder("k").id(id).payload(json, "1").build().expect("valid")]).await;
-    fixture.append(vec![event("k", "2"), event("l", "3")]).await;
+    let given = builder("k").id(id).payload(json, "1").build().expect("valid");
+    fixture.append(vec![given]).await;
+    save_events(store, &[event("k", "2"), event("l", "3")]).await.expect("append all");
     let records = fixture.read_records(&p(0, 1)).await;
     assert_eq!(records.len(), 3);
     let path = query_text(store, "SHOW search_path").await.expect("show");

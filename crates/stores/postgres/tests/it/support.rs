@@ -47,9 +47,10 @@ impl Fixture {
     }
 
     pub(crate) async fn append(&self, events: Vec<NewEvent>) -> Vec<EventId> {
-        let appended = self.store.transaction(move |tx| {
-            Box::pin(async move { Outbox::new().append(tx, &events).await })
-        });
+        let outbox = build_outbox(&self.store);
+        let appended = self
+            .store
+            .transaction(move |tx| Box::pin(async move { outbox.append(tx, &events).await }));
         appended.await.expect("append")
     }
 
@@ -86,6 +87,12 @@ impl Fixture {
             found.extend(page.entries.iter().map(|entry| record(entry).clone()));
         }
     }
+}
+
+/// Returns an application's handle to the store's outbox.
+fn build_outbox(store: &PostgresStore) -> Outbox {
+    let tables = postrider_store_postgres::tables::Database(store.clone());
+    Outbox::new().schema(tables.names().schema()).name(tables.names().outbox())
 }
 
 /// Appends by the store's own statements, as a unit of work does.

@@ -243,13 +243,23 @@ async fn extreme_values_in_keys_headers_and_payloads_survive(version: Version) {
         Outbox::new().append(&tx, one).await.expect("append one");
     }
     tx.commit().await.expect("commit");
+    let [first, .., last] = &events[..] else { panic!("there are several") };
+    let by_store = [first.clone(), first.clone(), last.clone()];
+    save_events(&fixture.store, &by_store[..1]).await.expect("append one");
+    save_events(&fixture.store, &by_store[1..]).await.expect("append all");
+    let appended = [&events[..], &events, &by_store].concat();
     let records = fixture.read_records(&p(0, 1)).await;
-    assert_eq!(records.len(), 2 * events.len());
-    for (n, record) in records.iter().enumerate() {
-        let expected = events[n % events.len()].clone().identified(|| record.event.id());
+    assert_eq!(records.len(), appended.len());
+    for (n, (record, event)) in records.iter().zip(appended).enumerate() {
+        let expected = event.identified(|| record.event.id());
         assert_eq!(record.event.key(), expected.key());
         assert_eq!(record.event.content_type(), expected.content_type());
-        assert_eq!(record.event.headers(), expected.headers());
+        let mut headers = Vec::from_iter(expected.headers().iter());
+        if n < 2 * events.len() {
+            // `Outbox` sends the headers sorted by name.
+            headers.sort_unstable();
+        }
+        assert_eq!(Vec::from_iter(record.event.headers().iter()), headers);
         assert!(record.event.payload() == expected.payload(), "{n}: the payload differs");
     }
 }
