@@ -120,6 +120,15 @@ pub fn classify(code: &str) -> Diagnosis {
             "an object of that name already exists and is not Postrider's",
             "choose another schema or outbox name",
         ),
+        _ if code.starts_with("53") => classify_shortage(code),
+        _ => classify_data_error(code),
+    }
+}
+
+/// Classifies the codes for a resource that the server has run out of.
+fn classify_shortage(code: &str) -> Diagnosis {
+    use ErrorKind::Transient;
+    match code {
         "53100" => {
             (Transient, "the server's disk is full, so nothing was saved", "free some space")
         }
