@@ -25,7 +25,7 @@ const FOLDERS: &[Folder] = &[
             "lib.rs",
             "retention.rs",
         ],
-        outside: &["config.rs", "error.rs", "inbox.rs", "migrate.rs"],
+        outside: &["config.rs", "error.rs", "migrate.rs"],
     },
     Folder { parent: "crates/sources/", all: &["lib.rs", "reader.rs", "source.rs"], outside: &[] },
     Folder {

@@ -315,7 +315,7 @@ fn a_configuration_that_would_expose_or_lose_events_is_refused_at_its_line() {
 fn a_sink_may_be_named_like_a_reader_unless_one_keeps_its_cursor_under_that_name() {
     let home = Home::with_outbox();
     let sink = |name| format!("[[sink]]\nkind = 'jsonl'\npath = 'a'\nname = '{name}'\n");
-    let head = format!("[source]\nkind = 'sqlite'\nurl = 'app.db'\n[admin]\nlisten = 'off'\n");
+    let head = "[source]\nkind = 'sqlite'\nurl = 'app.db'\n[admin]\nlisten = 'off'\n";
     let serve = format!(
         "[serve]\nlisten = '127.0.0.1:0'\n[[serve.reader]]\nname = 'a'\nkeep_cursor = true\n\
          token = '{TOKEN}'\n"

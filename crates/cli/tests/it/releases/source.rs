@@ -6,7 +6,7 @@ use crate::harness::Home;
 
 /// The keys of all events. A receiver refuses the last three while a store is filled.
 pub(super) const KEYS: [&str; 7] = ["a", "b", "bytes", "ключ", "dropped", "skipped", "parked"];
-/// The event for later. It has a key of its own, because it may arrive at any time among the others.
+/// The event for later. It has its own key, because it may arrive at any time among the others.
 pub(super) const LATER: Event = Event { key: "later", number: 60 };
 /// When that event is due.
 pub(super) const FAR_AHEAD: &str = "2999-01-01T00:00:00Z";

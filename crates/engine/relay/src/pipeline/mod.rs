@@ -240,7 +240,8 @@ impl Pipeline {
                 Ok(call) => self.settle(call),
                 Err(_) => {
                     self.context.status.blame_sink();
-                    let error = Error::corrupt("the sink panicked").with_remedy("see the relay's log");
+                    let error =
+                        Error::corrupt("the sink panicked").with_remedy("see the relay's log");
                     self.phase.end(Exit::Halted(error));
                 }
             },

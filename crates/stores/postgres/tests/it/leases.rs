@@ -193,7 +193,7 @@ async fn a_renewal_does_not_wait_for_pruning(version: Version) {
     let policy = RetentionPolicy { keep: Duration::ZERO, batch: 1_000, dry_run: false };
     let renew = async {
         wait_for_lock_waiter(&watcher).await;
-        let renewed = renew(&store, &[&lease]).await;
+        let renewed = renew(store, &[&lease]).await;
         session.batch_execute("COMMIT").await.expect("let go");
         renewed
     };
@@ -294,13 +294,13 @@ async fn renewing_keeps_the_relay_itself_alive_and_never_brings_it_back(version:
     store.join(&group(), &me, SHORT).await.expect("joined");
     let leases = [fixture.acquire(&p(0, 2), "me").await, fixture.acquire(&p(1, 2), "me").await];
     let asked = [&leases[0], &leases[1]];
-    let renewed = renew(&store, &asked).await.expect("an answer");
+    let renewed = renew(store, &asked).await.expect("an answer");
     assert_eq!(renewed, [Renewal::Renewed; 2]);
     tokio::time::sleep(SHORT).await;
     let members = store.join(&group(), &other, TTL).await.expect("joined");
     assert_eq!(members, [me.clone(), other.clone()]);
     store.leave(&group(), &me).await.expect("left");
-    renew(&store, &asked).await.expect("it still drains");
+    renew(store, &asked).await.expect("it still drains");
     assert_eq!(store.join(&group(), &other, TTL).await.expect("joined"), [other]);
 }
 

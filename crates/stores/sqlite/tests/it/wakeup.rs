@@ -74,7 +74,7 @@ async fn what_appends_nothing_wakes_nobody() {
     let lease = fixture.acquire_lease(&p(0, 1), "r").await;
     let mut waiter = std::pin::pin!(store.changed());
     for _ in 0..20 {
-        fixture.store.heartbeat(lease.group(), &[&lease], TTL).await.expect("renew").renewals;
+        fixture.store.heartbeat(lease.group(), &[&lease], TTL).await.expect("renew");
         let woken = tokio::time::timeout(Duration::from_millis(10), &mut waiter).await;
         assert!(woken.is_err(), "a renewal is no news");
     }
