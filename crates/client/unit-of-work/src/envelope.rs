@@ -14,7 +14,7 @@ use serde_json::value::RawValue;
 use crate::entity::RaisedEvent;
 
 /// The document type of an event that is stored as a document, as on Cosmos DB.
-pub const DOMAIN_EVENT: &str = "domainEvent";
+pub(crate) const DOMAIN_EVENT: &str = "domainEvent";
 
 /// The JSON members that the unit of work adds to each event's payload, beside the event's own
 /// fields.

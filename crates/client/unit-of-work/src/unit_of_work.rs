@@ -19,7 +19,7 @@ use crate::{BoxError, Changes, CommitError, DomainEvent, Entity, Removal};
 /// The most events whose handlers run in one commit. This ends handlers that keep raising each
 /// other's events. `MAX_COMMIT_OPERATIONS` would not end such a loop, because the events of an
 /// entity with `coalesce` replace each other.
-pub const MAX_HANDLED_EVENTS: usize = 1_000;
+pub(crate) const MAX_HANDLED_EVENTS: usize = 1_000;
 
 /// What an event handler returns: `Box::pin(async move { … })`.
 pub type HandlerFuture<'a> = Pin<Box<dyn Future<Output = Result<(), BoxError>> + Send + 'a>>;

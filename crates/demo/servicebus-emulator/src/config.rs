@@ -16,9 +16,9 @@ pub const MESSAGE_BYTES_STANDARD: u64 = 256 * 1024;
 /// The largest message that an entity may allow, in bytes.
 pub const MESSAGE_BYTES_MAX: u64 = 100 * 1024 * 1024;
 /// The default capacity of one entity, in bytes of messages.
-pub const ENTITY_BYTES_DEFAULT: u64 = 256 * 1024 * 1024;
+pub(crate) const ENTITY_BYTES_DEFAULT: u64 = 256 * 1024 * 1024;
 /// The longest name of an entity.
-pub const NAME_CHARS_MAX: usize = 260;
+pub(crate) const NAME_CHARS_MAX: usize = 260;
 
 /// One namespace and the address at which it listens.
 #[derive(Clone, Deserialize)]

@@ -40,10 +40,7 @@ mod wire;
 #[doc = include_str!("../README.md")]
 struct Page;
 
-pub use config::{
-    Config, ENTITY_BYTES_DEFAULT, Entity, MESSAGE_BYTES_MAX, MESSAGE_BYTES_STANDARD,
-    NAME_CHARS_MAX, Topic,
-};
+pub use config::{Config, Entity, MESSAGE_BYTES_MAX, MESSAGE_BYTES_STANDARD, Topic};
 pub use emulator::Emulator;
 pub use error::{Error, Result};
 pub use faults::{Faults, Status};

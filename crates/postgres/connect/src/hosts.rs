@@ -34,7 +34,7 @@ pub struct Host {
 
 impl Host {
     /// Returns the driver's settings with the current user and password.
-    pub fn load_config(&self) -> Config {
+    pub(crate) fn load_config(&self) -> Config {
         let place = &self.login.get().place;
         let mut config = place.config.clone();
         if !place.has_password()

@@ -45,7 +45,7 @@ pub use frames::Frame;
 pub use lsn::Lsn;
 pub use postrider_core::{Error, ErrorKind, Result};
 pub use postrider_postgres_connect::error::code_of;
-pub use postrider_postgres_connect::{Address, Hosts, TlsConfig};
+pub use postrider_postgres_connect::{Hosts, TlsConfig};
 pub use trim::VALUE_HEAD_BYTES;
 pub use tuple::{Tuple, Value, Values};
 pub use wire::{SlotKind, SlotSnapshot, System, Walsender};

@@ -23,7 +23,7 @@ use crate::error::{NotReady, SourceContext, Usage};
 const GROUP: &str = "postrider/owners";
 /// The name that is stored as the outbox's owner after `postrider init --take-over` with a file
 /// whose single route has no name. No route can have this name.
-pub const NOBODY: &str = "(nobody)";
+pub(crate) const NOBODY: &str = "(nobody)";
 /// A drain of the relay with this name stops a fleet's member, so that its outbox can be removed.
 /// The name is a stored format.
 pub const REMOVAL: &str = "removal";
@@ -33,7 +33,7 @@ const CLAIM_TTL: Duration = Duration::from_secs(60);
 
 /// Returns the group and the partition of the lease whose holder is the route or member that owns
 /// the outbox.
-pub fn name_lease(config: &Config) -> (&'static str, String) {
+pub(crate) fn name_lease(config: &Config) -> (&'static str, String) {
     // The group's name is hashed, because it may be too long for a partition's name.
     (GROUP, hash_name(config.group.as_str()))
 }

@@ -43,5 +43,5 @@ pub use counts::WalCounts;
 pub use mirror::{MirrorReport, MirrorState, MirroredConsumer};
 pub use remove::prepare_removal;
 pub use report::{SlotStatus, WalConsumer, WalReport};
-pub use setup::wal_schema_sql;
+pub(crate) use setup::wal_schema_sql;
 pub use source::PostgresWal;

@@ -26,7 +26,7 @@ const ROOM: &str = "(SELECT count(*) FROM pg_replication_slots)
 ///
 /// # Errors
 /// `Permanent` for invalid options.
-pub fn wal_schema_sql(options: &PostgresConfig, wal: &WalConfig) -> Result<String> {
+pub(crate) fn wal_schema_sql(options: &PostgresConfig, wal: &WalConfig) -> Result<String> {
     Ok(format!("{}\n{};\n", schema_sql(options), format_publication(options, wal)?))
 }
 

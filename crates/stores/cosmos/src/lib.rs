@@ -55,7 +55,6 @@ pub use config::{Auth, CosmosConfig};
 pub use error::cosmos_error;
 pub use inbox::CosmosInbox;
 pub use migrate::create_containers;
-pub use postrider_core::EntraCredential;
 
 /// Which replica answers a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -63,7 +63,6 @@ mod tail;
 
 pub use config::MySqlConfig;
 pub use error::mysql_error;
-pub use migrate::SCHEMA_VERSION;
 pub use mysql_async;
 pub use postrider_core::SchemaOnOpen;
 pub use postrider_transport::{AuthConfig, AuthMethod, TlsConfig};

@@ -17,7 +17,7 @@ use crate::script::{Delimiter, RECORD_4, Replacement, format_install, format_upg
 use crate::state::missing_state_error;
 
 /// The version of the tables that this program creates.
-pub const SCHEMA_VERSION: i64 = 4;
+pub(crate) const SCHEMA_VERSION: i64 = 4;
 
 /// How often a script is tried while an open transaction blocks it. Appends continue during the
 /// pause between attempts.

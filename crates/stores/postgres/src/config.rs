@@ -13,9 +13,9 @@ use postrider_transport::{AuthConfig, TlsConfig};
 
 /// The longest name of an outbox, in bytes. PostgreSQL cuts names at 63 bytes, and the names of an
 /// outbox's tables and functions add up to 15.
-pub const MAX_OUTBOX_NAME_BYTES: usize = 48;
+pub(crate) const MAX_OUTBOX_NAME_BYTES: usize = 48;
 /// Longest name of a schema, in bytes: PostgreSQL's own limit.
-pub const MAX_SCHEMA_NAME_BYTES: usize = 63;
+pub(crate) const MAX_SCHEMA_NAME_BYTES: usize = 63;
 
 /// How a new outbox stores payloads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

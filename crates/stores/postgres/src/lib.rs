@@ -49,13 +49,14 @@ use futures_util::future::BoxFuture;
 use postrider_core::Result;
 use postrider_postgres_session::{Connections, select_bounded_event};
 
-pub use config::{MAX_OUTBOX_NAME_BYTES, MAX_SCHEMA_NAME_BYTES, PayloadType, PostgresConfig};
+pub use config::{PayloadType, PostgresConfig};
 pub use deadpool_postgres;
 pub use error::postgres_error;
 pub use postrider_core::SchemaOnOpen;
 pub use postrider_postgres_connect::codes;
 pub use postrider_transport::{AuthConfig, AuthMethod, TlsConfig};
-pub use scripts::{SCHEMA_VERSION, schema_sql};
+pub(crate) use scripts::SCHEMA_VERSION;
+pub use scripts::schema_sql;
 pub use store::PostgresStore;
 pub use tokio_postgres;
 

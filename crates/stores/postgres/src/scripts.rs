@@ -23,7 +23,7 @@ pub(crate) const VERSION: i32 = 24;
 pub(crate) const HALFWAY_VERSION: i32 = 13;
 
 /// The version of the tables that this program writes and reads, for `status`.
-pub const SCHEMA_VERSION: i64 = VERSION as i64;
+pub(crate) const SCHEMA_VERSION: i64 = VERSION as i64;
 
 /// The names, as SQL literals, of the tables whose owners own the shared objects and an outbox's.
 const SHARED_TABLE: &str = "'migration'";

@@ -16,7 +16,7 @@ use crate::table::TableConfig;
 use crate::tokens::AccessTokens;
 
 /// Longest name of a schema, in characters: the names of its objects and locks are built from it.
-pub const MAX_SCHEMA_NAME_CHARS: usize = 19;
+pub(crate) const MAX_SCHEMA_NAME_CHARS: usize = 19;
 
 /// How the store authenticates to the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -47,13 +47,13 @@ use tiberius::Row;
 use tokio::sync::Notify;
 
 pub use append::Outbox;
-pub use config::{Auth, MAX_SCHEMA_NAME_CHARS, SqlServerConfig};
+pub use config::{Auth, SqlServerConfig};
 #[cfg(feature = "entra")]
 pub use entra::entra_tokens;
 pub use error::sqlserver_error;
 pub use inbox::SqlServerInbox;
 pub use migrate::{SCHEMA_VERSION, schema_sql};
-pub use postrider_core::{EntraCredential, SchemaOnOpen};
+pub use postrider_core::SchemaOnOpen;
 pub use postrider_transport::TlsConfig;
 pub use table::TableConfig;
 pub use tiberius;

@@ -3,7 +3,7 @@
 use postrider_core::{Code, application_codes};
 
 /// The codes that only an application's own calls return, such as an append or an inbox call.
-pub const APPLICATIONS: &[&Code] = application_codes::APPLICATIONS;
+pub(crate) const APPLICATIONS: &[&Code] = application_codes::APPLICATIONS;
 
 // `cargo semver-checks` would take a re-export from another crate for a removal.
 macro_rules! repeat {

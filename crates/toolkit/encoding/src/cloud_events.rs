@@ -16,14 +16,14 @@ use crate::payload::{Lines, is_json};
 use crate::time::parse_rfc3339;
 
 /// The only CloudEvents version that is written and read.
-pub const SPEC_VERSION: &str = "1.0";
+pub(crate) const SPEC_VERSION: &str = "1.0";
 /// Media type of a structured message.
-pub const STRUCTURED_CONTENT_TYPE: &str = "application/cloudevents+json";
+pub(crate) const STRUCTURED_CONTENT_TYPE: &str = "application/cloudevents+json";
 /// The longest accepted attribute name. The specification recommends at most 20 characters.
 const MAX_NAME_BYTES: usize = 64;
 
 /// Attributes beyond those that CloudEvents itself defines, by name.
-pub type Extensions = BTreeMap<String, String>;
+pub(crate) type Extensions = BTreeMap<String, String>;
 
 /// A decoded CloudEvent.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -15,7 +15,7 @@ mod source;
 mod template;
 mod time;
 
-pub use cloud_events::{CloudEvent, Extensions, SPEC_VERSION, STRUCTURED_CONTENT_TYPE};
+pub use cloud_events::CloudEvent;
 pub use composer::{Composed, Composer, HeaderRules, is_tombstone};
 pub use config::{MessageConfig, Names};
 pub use encoder::{Encoder, Encoding};

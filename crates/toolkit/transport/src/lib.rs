@@ -10,8 +10,6 @@ mod auth;
 mod config;
 mod connection;
 pub mod connection_string;
-#[cfg(feature = "entra")]
-mod entra;
 mod error;
 pub mod fields;
 mod filter;
@@ -31,8 +29,6 @@ pub use answer::{AnswerLimit, AnswerSize, MAX_ANSWER_BYTES};
 pub use auth::{AccessToken, Audience, AuthConfig, AuthMethod, Credential};
 pub use config::TlsConfig;
 pub use connection::SharedConnection;
-#[cfg(feature = "entra")]
-pub use entra::build_entra_credential;
 pub use error::{find_code, find_trust_error, list_causes, network_error};
 pub use filter::{Filter, FilterHandle, MAX_LOGIN_BYTES, describe_violation};
 pub use liveness::Liveness;

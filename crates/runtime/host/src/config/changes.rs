@@ -76,7 +76,7 @@ impl SinkConfig {
     }
 
     /// Returns whether both sinks have the same kind and the same values, secrets included.
-    pub fn is_same(&self, other: &Self) -> bool {
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
         let list = |sink: &Self| -> Vec<_> {
             sink.chosen.section.list_values().map(|(_, value)| add_files(value)).collect()
         };

@@ -74,7 +74,7 @@ impl MemberList {
     ///
     /// # Errors
     /// When the template would stop most of the members, as a misspelt label does.
-    pub async fn check_template(&self, fleet: &Arc<FleetTemplate>) -> anyhow::Result<()> {
+    pub(crate) async fn check_template(&self, fleet: &Arc<FleetTemplate>) -> anyhow::Result<()> {
         let mut new = self.clone();
         if new.refresh(fleet).await.is_err() {
             let fleet = Arc::clone(fleet);

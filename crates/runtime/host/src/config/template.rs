@@ -142,7 +142,7 @@ impl FleetTemplate {
     ///
     /// # Errors
     /// As [`configure`](Self::configure).
-    pub fn configure_source(
+    pub(crate) fn configure_source(
         &self,
         member: &Member,
     ) -> Result<AdapterSection<dyn SourceAdapter>, Problems> {
@@ -212,7 +212,7 @@ impl FleetTemplate {
 
     /// Returns whether both templates have the same text, and the same values in the variables and
     /// files that the text refers to.
-    pub fn is_same(&self, other: &Self) -> bool {
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
         let mut sinks = self.template.sinks.iter().zip(&other.template.sinks);
         self.text == other.text
             && sinks.all(|(one, other)| one.is_same(other))
@@ -222,7 +222,7 @@ impl FleetTemplate {
     }
 
     /// Returns the settings of `[fleet]` that differ, such as `fleet.slots` and `fleet.control`.
-    pub fn list_changed_keys(&self, new: &Self) -> Vec<String> {
+    pub(crate) fn list_changed_keys(&self, new: &Self) -> Vec<String> {
         let is_same_control = match (&self.control, &new.control) {
             (Some(old), Some(Config { source, .. })) => {
                 old.source.kind == source.kind && old.list_source_changes(source).is_empty()

@@ -44,7 +44,7 @@ impl Change {
     }
 
     /// Returns whether the file is known to differ from the record.
-    pub fn is_difference(&self) -> bool {
+    pub(crate) fn is_difference(&self) -> bool {
         !matches!(self, Self::Unchanged | Self::Kept)
     }
 }

@@ -257,7 +257,7 @@ pub async fn install(config: PostgresConfig, is_outbox_only: bool) -> Result<Vec
 
 /// Returns a notice for each ignored parameter of the URL, for a weak `sslmode`, and for a password
 /// file that other users can read. Each text starts with `url: `.
-pub fn list_url_advice(config: &PostgresConfig) -> Vec<Notice> {
+pub(crate) fn list_url_advice(config: &PostgresConfig) -> Vec<Notice> {
     list_address_advice(config, "url")
 }
 

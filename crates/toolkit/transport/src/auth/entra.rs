@@ -70,7 +70,7 @@ fn build_credential(config: &AuthConfig, exchange: Exchange) -> Result<Arc<dyn T
 
 /// Builds the SDK's credential for `identity`. The transport in `options` must limit the size of
 /// responses, because the SDK does not.
-pub(crate) fn build_sdk_credential(
+fn build_sdk_credential(
     identity: EntraCredential,
     options: ClientOptions,
 ) -> Result<Arc<dyn TokenCredential>> {

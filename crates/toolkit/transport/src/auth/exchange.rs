@@ -22,7 +22,7 @@ use crate::plain_text::is_loopback;
 use crate::tls::{self, Verify};
 
 /// The longest body of a response. A body with a token has a few KiB.
-pub(crate) const MAX_BODY_BYTES: usize = 1 << 20;
+const MAX_BODY_BYTES: usize = 1 << 20;
 /// The timeout of one request: a third of the timeout of a fetch, which may need several requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The wait after status 429 or 503. Azure's clients back off as long when a service is busy.

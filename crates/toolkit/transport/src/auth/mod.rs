@@ -22,5 +22,3 @@ pub use audience::Audience;
 pub use config::{AuthConfig, AuthMethod};
 pub use credential::Credential;
 pub use token::AccessToken;
-#[cfg(feature = "entra")]
-pub(crate) use {entra::build_sdk_credential, exchange::MAX_BODY_BYTES};
