@@ -5,7 +5,6 @@
 
 use std::any::Any;
 use std::collections::HashMap;
-use std::panic::RefUnwindSafe;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -62,10 +61,6 @@ const SENDING_TIME: Duration = Duration::from_secs(10);
 /// state keeps the library from sending them.
 #[derive(Debug, Default)]
 pub struct CallState(OnceLock<Box<dyn Any + Send + Sync>>);
-
-// `Publish` refers to this type, and must stay unwind safe because that is part of its published
-// API. The implementation is sound, because the value is set only once.
-impl RefUnwindSafe for CallState {}
 
 /// The events of one call to [`Sink::publish`]. Events of one key are in feed order; different keys
 /// are in any order.

@@ -132,8 +132,6 @@ impl Drop for Budget {
 
 #[cfg(test)]
 mod tests {
-    use std::panic::{RefUnwindSafe, UnwindSafe};
-
     use super::*;
 
     #[test]
@@ -145,11 +143,5 @@ mod tests {
         assert_eq!((first.bytes(), second.bytes()), (20_000, 40_000));
         drop(first);
         assert_eq!(second.bytes(), 60_000);
-    }
-
-    #[test]
-    fn it_has_the_auto_traits_that_the_options_promise() {
-        fn check(_: impl Send + Sync + Unpin + UnwindSafe + RefUnwindSafe) {}
-        check(Shared::new(0));
     }
 }

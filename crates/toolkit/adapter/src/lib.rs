@@ -5,7 +5,6 @@
 //! An adapter has a unit struct in its `kind` module. That struct implements [`Declare`], and
 //! [`SourceAdapter`] or [`SinkAdapter`]. A row in [`Kinds`] gives the adapter its name.
 
-mod application_codes;
 mod checklist;
 mod endpoint;
 mod files;
@@ -27,7 +26,6 @@ mod table;
 mod tables;
 pub mod text;
 
-pub use application_codes::*;
 pub use checklist::*;
 pub use endpoint::*;
 pub use files::*;

@@ -1,8 +1,8 @@
 //! The values that `kind` may have in a configuration file.
 
+use postrider_core::application_codes::APPLICATIONS;
 use postrider_core::{Code, codes};
 
-use crate::application_codes::APPLICATIONS;
 use crate::fleet_codes::FLEET;
 use crate::sink::SinkAdapter;
 use crate::source::SourceAdapter;

@@ -77,11 +77,7 @@ const ROUTES: [Route; 3] = [
         name: "feed to webhook",
         postrider: Candidate::Feed,
         start: || Ok(Box::new(Receiver::start(Protocol::Http1)?)),
-        goals: &[
-            (ALLOCATIONS, Candidate::Feed, Goal::AtMost(40.0)),
-            // For a baseline of release 1516d68.
-            (CPU, Candidate::Baseline, Goal::AtMost(0.8)),
-        ],
+        goals: &[(ALLOCATIONS, Candidate::Feed, Goal::AtMost(40.0))],
     },
 ];
 

@@ -61,7 +61,7 @@ impl SourceAdapter for FeedKind {
     }
 
     fn list_weak_settings(&self, section: &Section) -> Vec<Notice> {
-        list_url_advice(&PostgresConfig::read(section))
+        list_address_advice(&PostgresConfig::read(section), "url")
     }
 
     fn format_schema_sql(&self, section: &Section) -> Result<String> {
@@ -256,12 +256,7 @@ pub async fn install(config: PostgresConfig, is_outbox_only: bool) -> Result<Vec
 }
 
 /// Returns a notice for each ignored parameter of the URL, for a weak `sslmode`, and for a password
-/// file that other users can read. Each text starts with `url: `.
-pub(crate) fn list_url_advice(config: &PostgresConfig) -> Vec<Notice> {
-    list_address_advice(config, "url")
-}
-
-/// Like [`list_url_advice`], for a URL that the setting `key` holds.
+/// file that other users can read. Each text starts with `key`, the setting that holds the URL.
 pub fn list_address_advice(config: &PostgresConfig, key: &str) -> Vec<Notice> {
     let Ok(address) = config.address() else { return Vec::new() };
     let weak = config.find_weak_tls();

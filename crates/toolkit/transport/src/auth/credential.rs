@@ -55,11 +55,6 @@ struct Cache {
     state: Mutex<State>,
 }
 
-// Public types that hold a credential were released as unwind safe, and must stay so. Only the
-// fetching task calls the closure in `source`, so a caller that panics cannot leave that closure's
-// state half changed.
-impl std::panic::RefUnwindSafe for Cache {}
-
 #[derive(Default)]
 struct State {
     token: Option<AccessToken>,
