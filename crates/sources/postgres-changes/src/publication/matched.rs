@@ -72,7 +72,7 @@ impl RuleContext<'_> {
         let wanted = WantedMember {
             publication: if info.has_identity && has_old_rows(rule) { 0 } else { 1 },
             columns: is_listed.then(|| sent.clone()),
-            filter: if is_on_server { rule.filter.clone() } else { None },
+            filter: choose_server_filter(rule, selection, has_filter),
         };
         if is_listed && wanted.publication == 0 {
             info.partial_publication.get_or_insert_with(|| self.config.publication.clone());
@@ -100,7 +100,7 @@ impl RuleContext<'_> {
         if is_on_server {
             notes.extend(wanted.describe_widened(present));
         }
-        notes.extend(describe_server_form(&wanted, rule, (has_list, has_filter)));
+        notes.extend(describe_server_form(&wanted, rule, selection, (has_list, has_filter)));
         let present = find_sufficient_publication(present, &sent, &wanted, &chosen, selection);
         Ok(MatchedTable { key: keys.key, info, chosen, wanted, notes, present })
     }
@@ -126,6 +126,18 @@ impl RuleContext<'_> {
         }
         notes
     }
+}
+
+/// Returns the row filter that the publication should have. `has_filter` says whether it has one.
+/// In edition 1, filters apply on the server unless they have moved to the relay already.
+fn choose_server_filter(
+    rule: &TableConfig,
+    selection: &Selection,
+    has_filter: bool,
+) -> Option<String> {
+    let is_default = selection.edition.is_first() && selection.version >= 150_000;
+    let stays = is_default && (has_filter || !selection.has_relay_filters());
+    if rule.apply_on == ApplyOn::Server || stays { rule.filter.clone() } else { None }
 }
 
 /// Returns `MatchedTable::present`. `sent` has the numbers of the columns that the rule sends.
@@ -165,6 +177,7 @@ fn describe_owner(info: &TableInfo) -> Notice {
 fn describe_server_form(
     wanted: &WantedMember,
     rule: &TableConfig,
+    selection: &Selection,
     had: (bool, bool),
 ) -> Option<Notice> {
     let wants_either = wanted.columns.is_some() || wanted.filter.is_some();
@@ -175,6 +188,9 @@ fn describe_server_form(
         "run postrider init to apply the settings in the relay instead"
     } else if rule.apply_on == ApplyOn::Server {
         "after you add a column, run postrider init. With apply_on = \"relay\" none of this applies"
+    } else if wanted.filter.is_some() && selection.edition.is_first() {
+        "the filter stays in edition 1; set edition = 2 and run postrider init to apply it in the \
+         relay"
     } else {
         "it stays while it keeps a column back"
     };

@@ -16,15 +16,16 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use postrider_core::{Backoff, Error, ErrorKind, Result};
-use postrider_postgres_connect::error::code_of;
+use postrider_postgres_connect::error::{code_of, failed};
 use postrider_postgres_replication::{Frame, Lsn, Walsender};
 use postrider_postgres_session::log::{
     ReadPacer, SILENCE, SlotStream, StreamRequest, check_backend, check_slot_unmoved,
     read_status_interval,
 };
-use postrider_postgres_session::{Connection, quote_identifier};
+use postrider_postgres_session::{Connection, query_pinned, quote_identifier};
 use postrider_source_postgres_wal::origin::mark_copied_checkpoints;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep, sleep_until, timeout};
+use tokio_postgres::types::Type;
 
 use crate::config::SnapshotMode;
 use crate::publication;
@@ -32,6 +33,11 @@ use crate::session::output::Output;
 use crate::session::slot::{SessionStart, to_confirmed};
 use crate::shared::{Progress, SharedState};
 use crate::stream::Stream;
+
+/// Takes a shared advisory lock for the reader of slot `$1`, and never waits. A rolling upgrade
+/// from 0.1.3 needs it: beside a reader without the lock, that release's `init` puts row filters
+/// into the publication, where they can make the application's updates fail.
+const ANNOUNCE: &str = "SELECT pg_try_advisory_lock_shared(1886352244, hashtext($1))";
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 /// After a session that lasted this long, the backoff starts again from its shortest wait.
@@ -198,6 +204,8 @@ impl ReplicationConnection {
         let shared = Arc::clone(&output.shared);
         let connections = shared.store.connections();
         let control = connections.connect_dedicated().await?;
+        let announced = query_pinned(&control.client, ANNOUNCE, &[(&start.slot, Type::TEXT)]).await;
+        announced.map_err(failed("announce the reader"))?;
         let mut status = interval(read_status_interval(&control).await?);
         status.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let system = walsender.identify().await?.system;

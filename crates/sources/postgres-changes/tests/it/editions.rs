@@ -112,7 +112,7 @@ async fn a_secret_keeps_its_first_reading_until_it_is_replaced() {
 }
 
 #[tokio::test]
-async fn init_moves_a_filter_to_the_relay_and_keeps_the_first_edition() {
+async fn a_filter_stays_on_the_server_until_the_owner_opts_in() {
     let tables = "CREATE TABLE orders (id int PRIMARY KEY);
         CREATE TABLE child (PRIMARY KEY (id)) INHERITS (orders)";
     let fixture = Fixture::new(tables).await;
@@ -122,15 +122,10 @@ async fn init_moves_a_filter_to_the_relay_and_keeps_the_first_edition() {
     let mut consumer = start_in_first_format(&fixture, on_server).await;
     let state = "SELECT count(prqual) || ' ' || bool_or(obj_description(prpubid) LIKE '%relay%')
         FROM pg_publication_rel";
-    assert_eq!(fixture.sql.read(state).await, "1 false");
-    upgrade(&fixture, &mut consumer, configure(entries)).await;
+    upgrade(&fixture, &mut consumer, configure(entries.clone())).await;
+    assert_eq!(fixture.sql.read(state).await, "2 false");
+    upgrade(&fixture, &mut consumer, configure(entries).edition(2)).await;
     assert_eq!(fixture.sql.read(state).await, "0 true");
-    let edition = "SELECT state ->> 'number' FROM postrider.change_setup WHERE kind = 'edition'";
-    assert_eq!(fixture.sql.read(edition).await, "1");
-    consumer.finish_snapshots().await;
-    consumer.entries.clear();
-    fixture.sql.run("INSERT INTO orders VALUES (100), (1)").await;
-    assert_eq!(consumer.take_ops(1).await, ["insert 1"]);
 }
 
 #[tokio::test]

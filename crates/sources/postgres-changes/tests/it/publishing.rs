@@ -127,6 +127,16 @@ async fn a_filter_that_changes_while_it_moves_causes_a_snapshot() {
 }
 
 #[tokio::test]
+async fn a_reader_holds_the_lock_by_which_the_last_release_recognises_it() {
+    let fixture = create(PERSON).await;
+    let mut consumer = fixture.start(configure([person()])).await;
+    consumer.finish_snapshots().await;
+    let locks = "SELECT count(*)::text FROM pg_locks AS l, pg_replication_slots AS r
+        WHERE l.classid = 1886352244 AND l.objid = hashtext(r.slot_name::text)::oid";
+    assert_eq!(fixture.sql.read(locks).await, "1");
+}
+
+#[tokio::test]
 async fn an_unrecorded_row_filter_stays_on_the_server_until_init_moves_it() {
     let fixture = create(PERSON).await;
     let entry = person().filter("id > 0");
