@@ -145,9 +145,10 @@ fn decode(source: &dyn Source, request: &Request) -> Event {
 fn describe(source: &dyn Source, request: &Request) -> String {
     let [id, topic, key] =
         ["webhook-id", "postrider-topic", "postrider-key"].map(|name| &request.headers[name]);
-    // The id of a new change is its place in the log, which differs after each restore.
-    let is_placed = source.reads_changes() && decode(source, request).number >= FIRST_NEW;
-    let id = if is_placed { "-" } else { id };
+    // These ids differ after each restore. A change's id is its place in the log, and a restored
+    // table with integer ids gets a random salt, so that two copies share no id.
+    let is_unique = source.reads_changes() || source.name() == "postgres-numbered";
+    let id = if is_unique && decode(source, request).number >= FIRST_NEW { "-" } else { id };
     format!("{id} {topic} {key} {}", read_payload(source, request))
 }
 
