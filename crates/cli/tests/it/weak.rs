@@ -181,7 +181,7 @@ fn a_sink_without_tls_is_refused_until_allow_plain_is_set() {
     let hook = "kind = 'webhook'\nurl = 'https://h.invalid/'\nunsigned = true\n\
                 proxy = 'http://proxy.invalid:3128'";
     let bus = "kind = 'servicebus'\nentity = 'q'\nconnection_string = 'Endpoint=sb://h.invalid;\
-               SharedAccessKeyName=a;SharedAccessKey=hunter2;UseDevelopmentEmulator=true'";
+               SharedAccessKeyName=a;SharedAccessKey=SAS_KEY_VALUE;UseDevelopmentEmulator=true'";
     let kafka = "kind = 'kafka'\nbrokers = 'h.invalid:9092'\ntls = false";
     for sink in [hook, bus, kafka] {
         check(SQLITE, sink).expect(2).expect_stderr(&["allow_plain = true"]);
