@@ -92,6 +92,7 @@ def warn_if_outdated(connection: Any, current: int) -> None:
         owner = f"{schema.owner}, who owns it" if schema.owner else "its owner"
         warnings.warn(
             f"Postrider's schema has version {schema.version}. Before you upgrade the relays, run "
-            f"the new `postrider init` as {owner}, as docs/upgrade.md describes.",
+            f"the new `postrider init` as {owner}. docs/upgrade.md says whether writers and relays "
+            "must stop for that.",
             stacklevel=2,
         )
