@@ -40,6 +40,9 @@ pub enum Step {
     Open,
     /// The checks that a relay makes before it reads a database's write-ahead log.
     Log,
+    /// Checking that a sink's destination keeps its events, in order. A finding makes the sink
+    /// wait, unless the sink's setting `accept` has the code. See [`safety`](crate::safety).
+    Safety,
     /// Collecting the warnings about the configuration, the source or the sink.
     Advice,
     /// Checking leases, checkpoints and dead letters.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::notice::BEFORE_REMEDY;
-use crate::{Code, Evidence, FailedAttempt, Notice, Timestamp};
+use crate::{Code, Evidence, FailedAttempt, Notice, Step, Timestamp};
 
 /// The result of a call to a store, a source or a sink.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -194,6 +194,12 @@ impl Error {
     /// works.
     pub fn may_blame_event(&self) -> bool {
         self.may_blame_event || !self.is_retryable()
+    }
+
+    /// Returns whether a sink has refused to send because its destination would lose or reorder
+    /// events. Such an error says nothing about the event, and never counts against it.
+    pub fn is_unsafe_destination(&self) -> bool {
+        self.code().is_some_and(|code| code.step == Step::Safety)
     }
 
     /// Describes an attempt that failed with this error at the time `at`: the error's code and the

@@ -41,6 +41,7 @@ mod record;
 mod relay_store;
 mod retention;
 mod retry;
+pub mod safety;
 mod schema;
 mod secret;
 #[cfg(feature = "signature")]

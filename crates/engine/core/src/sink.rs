@@ -202,6 +202,7 @@ pub trait Sink: Send + Sync {
     async fn check(&self) -> Result<()>;
 
     /// Does the same as [`check`](Self::check), but returns its warnings instead of logging them.
+    /// It also returns the [unsafe set-ups](crate::safety) that `check` fails for, accepted or not.
     async fn examine(&self) -> Result<Vec<Notice>> {
         self.check().await.map(|()| Vec::new())
     }

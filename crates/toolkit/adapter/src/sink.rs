@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use postrider_core::{Error, Record, Result, Sink, Topic, codes};
+use postrider_core::{Error, Notice, Record, Result, Sink, Topic, codes};
 use postrider_settings::{Section, Settings, SinkContext, SinkSettings};
 
 use crate::checklist::Checklist;
@@ -113,6 +113,13 @@ pub trait SinkAdapter: BuildSink {
     /// Returns whether the doctor may call [`Sink::examine`].
     async fn examine(&self, _: &Section, _: &mut Checklist, _retry: Duration) -> bool {
         true
+    }
+
+    /// Returns the [unsafe set-ups](postrider_core::safety), accepted or not, of the destinations
+    /// for events of these topics. It may leave out what [`Sink::examine`] returns. A missing
+    /// destination is no finding, and nothing is created.
+    async fn examine_topics(&self, _: &Section, _: &[Topic]) -> Result<Vec<Notice>> {
+        Ok(Vec::new())
     }
 
     /// Returns the servers whose certificates the doctor can fetch.
