@@ -64,6 +64,7 @@ pub fn check_accept(accept: &[String], codes: &[&Code]) -> Result<()> {
 }
 
 #[cfg(test)]
+#[expect(unreachable_pub, reason = "`codes!` declares public constants")]
 mod tests {
     use super::*;
     use crate::ErrorKind;
