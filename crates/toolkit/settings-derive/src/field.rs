@@ -94,6 +94,7 @@ impl<'a> Field<'a> {
         let inner = unwrap_option(self.ty);
         let ty = inner.clone().unwrap_or_else(|| self.ty.to_token_stream());
         let converts = self.options.role == Role::Flatten
+            || self.options.shape.as_ref().is_some_and(|it| it.to_string() == "TextOrSwitch")
             || ["String", "PathBuf", "Secret"].contains(&ty.to_string().as_str());
         let (parameter, value) = if converts {
             (quote!(#name: impl Into<#ty>), quote!(#name.into()))

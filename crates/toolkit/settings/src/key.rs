@@ -20,6 +20,9 @@ pub enum Shape {
     Text,
     /// A text that may be empty.
     TextOrEmpty,
+    /// A text that is not empty, or `true` or `false`. The text `"false"` counts as `false`, so
+    /// that a variable can turn the setting off.
+    TextOrSwitch,
     /// A path. A relative path starts at the folder of the configuration file; `-` is kept as it
     /// is.
     Path,
@@ -133,9 +136,12 @@ impl Key {
                     advise(format!("{shown} is not one of {}", self.describe_value()), hint)
                 })
             }
-            Shape::Text | Shape::TextOrEmpty | Shape::Secret | Shape::Path => {
-                Ok(Value::Text(text.to_owned()))
-            }
+            Shape::TextOrSwitch if text == "false" => Ok(Value::Switch(false)),
+            Shape::Text
+            | Shape::TextOrEmpty
+            | Shape::TextOrSwitch
+            | Shape::Secret
+            | Shape::Path => Ok(Value::Text(text.to_owned())),
             Shape::DurationOrOff if find_choice(text, ["off"]).is_some() => Ok(Value::Absent),
             Shape::Duration | Shape::DurationOrOff => {
                 check(Some(to_millis(read_duration(text).map_err(add_subject)?)), shown)
@@ -213,6 +219,7 @@ impl Key {
             Shape::Text | Shape::TextOrEmpty | Shape::Path | Shape::Secret => {
                 "a string in quotes, such as \"…\""
             }
+            Shape::TextOrSwitch => "a string in quotes, or true or false",
             Shape::Texts => "a list of strings, such as [\"a\", \"b\"]",
             Shape::Tables(_) => {
                 &format!("a list of tables, each starting with [[SECTION.{}]]", self.name)

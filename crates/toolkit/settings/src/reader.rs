@@ -124,7 +124,10 @@ impl<'a> Reader<'a> {
                 self.report(self.place_of(given), &full_name, describe_unknown_key(written, &keys));
                 continue;
             };
-            if matches!(key.shape, Shape::Text | Shape::TextOrEmpty | Shape::SecretTable) {
+            if matches!(
+                key.shape,
+                Shape::Text | Shape::TextOrEmpty | Shape::TextOrSwitch | Shape::SecretTable
+            ) {
                 section.looked_up.extend(self.list_looked_up(value, &section.folder));
             }
             let place = self.place_of(value);
@@ -232,6 +235,7 @@ impl<'a> Reader<'a> {
             }
             (Shape::Fraction, DeValue::Float(number)) => number.as_str().to_owned(),
             (Shape::Switch, DeValue::Boolean(on)) => on.to_string(),
+            (Shape::TextOrSwitch, DeValue::Boolean(on)) => return Ok(Some(Value::Switch(*on))),
             (Shape::Text, DeValue::Datetime(time)) => time.to_string(),
             _ => return Err(refuse(&format!("found {}", describe_type(value)))),
         };

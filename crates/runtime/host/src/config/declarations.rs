@@ -135,6 +135,7 @@ fn render_rows(keys: &[&Key]) -> String {
         };
         let values = match key.shape {
             Shape::Text | Shape::TextOrEmpty => "text",
+            Shape::TextOrSwitch => "text, `true`, `false`",
             Shape::Path => "path",
             Shape::Secret => "secret",
             Shape::Secrets => "list of secrets",

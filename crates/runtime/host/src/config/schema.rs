@@ -153,6 +153,7 @@ fn describe_value(key: &Key) -> Json {
         _ if key.is_comma_list() => list,
         Shape::Text | Shape::Secret | Shape::Path => text,
         Shape::TextOrEmpty => json!({ "type": "string" }),
+        Shape::TextOrSwitch => json!({ "type": ["string", "boolean"], "minLength": 1 }),
         Shape::Tables(keys) => {
             json!({ "type": "array", "items": describe_table(key.doc, &keys.0(), Vec::new()) })
         }
