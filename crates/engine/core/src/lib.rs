@@ -94,7 +94,7 @@ pub use retention::{Pruned, PruningDelay, Retention, RetentionPolicy};
 pub use retry::{Attempt, Jitter, MAX_RETRY_AFTER, OnFailure, Reaction, RetryPolicy, react};
 pub use schema::SchemaOnOpen;
 pub use secret::Secret;
-pub use sink::{CallState, Capabilities, Chain, Outcome, Publish, Sink, by_key};
+pub use sink::{Capabilities, Chain, Outcome, Publish, Sender, Sink, by_key};
 pub use source::{ReadOutcome, Reader, Recall, Source, StartFrom, Successor};
 pub use timestamp::{Timestamp, format_duration};
 pub use trace::{TRACEPARENT, TRACESTATE, TraceContext};

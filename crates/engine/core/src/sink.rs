@@ -3,9 +3,8 @@
 //! Invariant: a sink returns `Confirmed` only after the broker has acknowledged that the event is
 //! durable.
 
-use std::any::Any;
 use std::collections::HashMap;
-use std::sync::OnceLock;
+use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -54,13 +53,25 @@ pub struct Capabilities {
 /// The default of [`Publish::sending_time`].
 const SENDING_TIME: Duration = Duration::from_secs(10);
 
-/// State that a sink keeps between its calls for one partition.
+/// The relay that makes a call under a partition's lease.
 ///
-/// The relay drops this state as soon as it stops delivering the partition, for whatever reason. So
-/// the state may hold events that are still queued in the sink's client library, if dropping the
-/// state keeps the library from sending them.
-#[derive(Debug, Default)]
-pub struct CallState(OnceLock<Box<dyn Any + Send + Sync>>);
+/// A sink uses it to shut out the partition's earlier senders at the broker. The sink must first
+/// do that, then see that [`has_lease`](Self::has_lease) is true, and only then send. Otherwise a
+/// relay that was paused could shut out its successor.
+pub trait Sender: Send + Sync {
+    /// Returns a name for the source and the sink. It is the same in every relay that delivers this
+    /// source to this sink.
+    fn name(&self) -> &str;
+
+    /// Returns whether the lease still holds, so that no other relay can have taken the partition.
+    fn has_lease(&self) -> bool;
+}
+
+impl fmt::Debug for dyn Sender + '_ {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
 
 /// The events of one call to [`Sink::publish`]. Events of one key are in feed order; different keys
 /// are in any order.
@@ -69,27 +80,26 @@ pub struct Publish<'a> {
     partition: &'a PartitionId,
     records: &'a [Record],
     sending_time: Duration,
-    state: Option<&'a CallState>,
+    sender: Option<&'a dyn Sender>,
     discarded: Option<&'a AtomicU64>,
 }
 
 impl<'a> Publish<'a> {
     /// Creates a call for `records` of `partition`.
     pub fn new(partition: &'a PartitionId, records: &'a [Record]) -> Self {
-        Self { partition, records, sending_time: SENDING_TIME, state: None, discarded: None }
+        Self { partition, records, sending_time: SENDING_TIME, sender: None, discarded: None }
     }
 
-    /// Attaches the state that the sink keeps between its calls for this partition.
+    /// Attaches the [`sender`](Self::sender).
     #[must_use]
-    pub fn with_state(mut self, state: &'a CallState) -> Self {
-        self.state = Some(state);
-        self
+    pub fn with_sender(self, sender: &'a dyn Sender) -> Self {
+        Self { sender: Some(sender), ..self }
     }
 
-    /// Returns the state that the sink keeps between its calls for this partition, or `None` if the
-    /// caller has attached no state.
-    pub fn state<T: Any + Default + Send + Sync>(&self) -> Option<&'a T> {
-        self.state?.0.get_or_init(|| Box::<T>::default()).downcast_ref()
+    /// Returns the relay that makes the call. Returns `None` for a call without a lease, such as a
+    /// replay's.
+    pub fn sender(&self) -> Option<&'a dyn Sender> {
+        self.sender
     }
 
     /// Attaches the counter of [`count_discarded`](Self::count_discarded).

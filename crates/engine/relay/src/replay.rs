@@ -11,9 +11,9 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesOrdered, StreamExt};
 use postrider_core::{
-    Attempt, CallState, Clock, ConsumerName, DeadLetters, Entry, Error, EventFilter, EventId, Feed,
-    Jitter, Key, Leases, Outcome, PartitionId, Position, Publish, Reaction, Record, Result,
-    RetryPolicy, Sink, StartFrom, Successor, Timestamp, react,
+    Attempt, Clock, ConsumerName, DeadLetters, Entry, Error, EventFilter, EventId, Feed, Jitter,
+    Key, Leases, Outcome, PartitionId, Position, Publish, Reaction, Record, Result, RetryPolicy,
+    Sink, StartFrom, Successor, Timestamp, react,
 };
 
 use crate::call::{publish_within, settle_chain};
@@ -376,10 +376,9 @@ impl Replay {
         }
         // Counts the consecutive rounds in which some event failed.
         let mut failed_rounds = 0u32;
-        let state = CallState::default();
         while lanes.has_ready_where(|_| true) {
             let mut waits = Vec::new();
-            for (chains, outcomes) in self.send_round(sink, partition, &state, &mut lanes).await? {
+            for (chains, outcomes) in self.send_round(sink, partition, &mut lanes).await? {
                 waits.extend(self.settle(&mut lanes, chains, outcomes, report));
             }
             if self.limit.is_some() {
@@ -416,7 +415,6 @@ impl Replay {
         &self,
         sink: &dyn Sink,
         partition: &PartitionId,
-        state: &CallState,
         lanes: &mut Lanes,
     ) -> Result<Vec<(Chains, Vec<Outcome>)>> {
         let mut calls = FuturesOrdered::new();
@@ -443,7 +441,7 @@ impl Replay {
             let mut records = Vec::new();
             let chains = lanes.take(kind, &limits, &mut records, |_| true);
             calls.push_back(async move {
-                let publish = Publish::new(partition, &records).with_state(state);
+                let publish = Publish::new(partition, &records);
                 (chains, publish_within(sink, publish, self.publish_timeout, &*self.clock).await)
             });
         }
@@ -472,7 +470,14 @@ impl Replay {
             if let Some(error) = failure {
                 let tries = lanes.attempts_mut(lane);
                 tries.all = tries.all.saturating_add(1);
-                match react(error.kind(), Attempt(tries.all), &self.retry, Jitter::NONE) {
+                // An unsafe destination says nothing about the event, which waits for its repair.
+                let (attempt, policy) = if error.is_unsafe_destination() {
+                    (tries.all.min(u32::MAX - 1), self.retry.clone().max_attempts(u32::MAX))
+                } else {
+                    tries.counted = tries.counted.saturating_add(1);
+                    (tries.counted, self.retry.clone())
+                };
+                match react(error.kind(), Attempt(attempt), &policy, Jitter::NONE) {
                     Reaction::RetryAfter(wait) => again.push((wait, error)),
                     Reaction::Park | Reaction::Skip | Reaction::Halt | Reaction::StepDown => {
                         let key = lanes.key(lane).clone();

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use fail::fail_point;
 use postrider_core::{
-    CallState, Capabilities, Entry, Error, ErrorKind, Outcome, Publish, Record, Sink,
+    Capabilities, Clock, Entry, Error, ErrorKind, Outcome, Publish, Record, Sender, Sink,
 };
 use tokio::task::JoinSet;
 use tracing::Instrument;
@@ -15,6 +15,7 @@ use tracing::Instrument;
 use super::PipelineContext;
 use crate::call::publish_within;
 use crate::lanes::{CallKind, Chains};
+use crate::leases::trust::Trust;
 use crate::metrics::CallHistograms;
 
 /// A call to the sink that has ended.
@@ -26,13 +27,30 @@ pub(super) struct CallResult {
     pub(super) successes: u64,
 }
 
+/// What the sink learns about the relay that calls it.
+struct LeaseHolder {
+    name: String,
+    trust: Arc<Trust>,
+    clock: Arc<dyn Clock>,
+}
+
+impl Sender for LeaseHolder {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn has_lease(&self) -> bool {
+        self.trust.remaining(self.clock.elapsed()).is_some()
+    }
+}
+
 pub(super) struct Publisher {
     /// The sink's limits. They are read again before calls start, because they may change after
     /// the sink connects.
     pub(super) limits: Capabilities,
     histograms: CallHistograms,
     pub(super) calls: JoinSet<CallResult>,
-    sink_state: Arc<CallState>,
+    sender: Arc<LeaseHolder>,
 }
 
 impl Publisher {
@@ -41,7 +59,13 @@ impl Publisher {
             limits: context.sink.capabilities(),
             histograms: CallHistograms::register(&context.labels, &context.writer.consumer),
             calls: JoinSet::new(),
-            sink_state: Arc::default(),
+            sender: Arc::new(LeaseHolder {
+                // Like the checkpoint, the name does not depend on the group. It must never change,
+                // because the next release has to shut out this one.
+                name: format!("{}\n{}", context.source.identity(), context.writer.consumer),
+                trust: Arc::clone(&context.trust),
+                clock: Arc::clone(&context.writer.clock),
+            }),
         }
     }
 
@@ -65,10 +89,10 @@ impl Publisher {
         let timeout = context.options.publish_timeout;
         let clock = Arc::clone(&context.writer.clock);
         let histograms = self.histograms.clone();
-        let state = Arc::clone(&self.sink_state);
+        let sender = Arc::clone(&self.sender);
         let status = Arc::clone(&context.status);
         let call = async move {
-            let publish = Publish::new(&partition, &records).with_state(&state);
+            let publish = Publish::new(&partition, &records).with_sender(&*sender);
             let publish = publish.with_discarded(&status.discarded);
             let began = clock.elapsed();
             fail_point!("relay::before_publish");
@@ -79,6 +103,11 @@ impl Publisher {
             CallResult { kind, chains, outcomes, successes }
         };
         self.calls.spawn(call.in_current_span());
+    }
+
+    /// Cancels all calls. Their outcomes stay unknown.
+    pub(super) fn cancel_calls(&mut self) {
+        self.calls = JoinSet::new();
     }
 
     /// Returns whether `entry` is a readable event whose payload is within the sink's limit.
