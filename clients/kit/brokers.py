@@ -15,6 +15,7 @@ from .processes import CACHE, Arguments, find_free_port, is_listening, run, star
 
 NAMES = ["kafka", "servicebus", "nats", "rabbitmq", "redis", "sqs"]
 _VARIABLES = {"kafka": "POSTRIDER_TEST_KAFKA", "rabbitmq": "POSTRIDER_TEST_RABBITMQ"}
+_REDIS_SETTINGS = ["--save", "", "--appendonly", "yes", "--appendfsync", "always"]
 _ELASTICMQ = CACHE / "elasticmq/target/dependency"
 
 
@@ -54,7 +55,7 @@ def _start_server(broker: str, names: list[str], folder: Path) -> Iterator[str]:
     flags: dict[str, Arguments] = {
         "servicebus": [f"--listen=127.0.0.1:{port}", *(f"--session-queue={n}" for n in names)],
         "nats": ["-js", "-a", "127.0.0.1", "-p", str(port), "-sd", folder],
-        "redis": ["--bind", "127.0.0.1", "--port", str(port), "--save", ""],
+        "redis": ["--bind", "127.0.0.1", "--port", str(port), *_REDIS_SETTINGS],
         "sqs": [
             "-XX:TieredStopAtLevel=1",
             *(f"-D{one}" for one in settings.split()),
@@ -99,5 +100,7 @@ def start_broker(
         if broker == "sqs" and action == "prepare":
             # The tests of a consumer check the order, which only a FIFO queue keeps.
             sinks = [sink | {"queue_url": f"{sink['queue_url']}.fifo"} for sink in sinks]
+        elif broker == "sqs":
+            sinks = [sink | {"accept": ["aws.fifo"]} for sink in sinks]
         call_client(action, sinks, folder)
         yield sinks

@@ -165,7 +165,7 @@ fn servicebus_follows_the_tls_rules() {
 #[ignore = "needs: aws"]
 fn sqs_follows_the_tls_rules() {
     Adapter::sink("sqs", postrider_servers::aws::LOGIN, Preamble::None)
-        .check_trust("queue_url = 'https://HOST:PORT/1/q'");
+        .check_trust("queue_url = 'https://HOST:PORT/1/q.fifo'");
 }
 
 #[test]
@@ -356,7 +356,7 @@ fn list_tls_users() -> Vec<(Adapter, &'static str, &'static str)> {
         (sink("rabbitmq", "exchange = 'e'"), "servers = ['amqps://HOST:PORT']"),
         (sink("rabbitmq-stream", "stream = 's'\nproducer = 'p'"), STREAM),
         (sink("redis", ""), "url = 'rediss://HOST:PORT'"),
-        (sink("sqs", postrider_servers::aws::LOGIN), "queue_url = 'https://HOST:PORT/1/q'"),
+        (sink("sqs", postrider_servers::aws::LOGIN), "queue_url = 'https://HOST:PORT/1/q.fifo'"),
         (sink("servicebus", "entity = 'q'"), BUS),
     ];
     let cosmos = "key = 'a2V5'\ndatabase = 'd'\ncontainer = 'c'";

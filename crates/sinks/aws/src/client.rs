@@ -1,4 +1,4 @@
-//! The two calls that the sink makes, in the types of each service's SDK.
+//! The calls that the sink makes, in the types of each service's SDK.
 
 use std::collections::HashMap;
 
@@ -94,8 +94,17 @@ impl Client {
                 let answer = Box::pin(client.get_topic_attributes().topic_arn(to).send()).await?;
                 let all = answer.attributes.ok_or_else(Failure::from_incomplete_answer)?;
                 let has_none = all.get("SubscriptionsConfirmed").is_some_and(|count| count == "0");
-                Ok(has_none && !all.contains_key("BeginningArchiveTime"))
+                let has_archive = all.contains_key("BeginningArchiveTime");
+                Ok(has_none && !has_archive && !has_listed_subscription(client, to).await)
             }
         }
     }
+}
+
+/// Returns whether the list of a topic's subscriptions shows a confirmed one. Some emulators always
+/// give 0 as their number. If the list cannot be read, that number stands.
+async fn has_listed_subscription(client: &sns::Client, to: &str) -> bool {
+    let answer = Box::pin(client.list_subscriptions_by_topic().topic_arn(to).send()).await;
+    let mut all = answer.iter().flat_map(|answer| answer.subscriptions());
+    all.any(|one| one.subscription_arn().is_some_and(|arn| arn.starts_with("arn:")))
 }

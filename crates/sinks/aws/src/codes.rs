@@ -9,11 +9,11 @@ postrider_core::codes! {
             "events wait while AWS refuses the relay's signature"
             => "renew or correct the AWS credentials; if they are valid, check `region` and this \
                 host's clock";
-        Advice Warning AWS_FIFO "aws.fifo" "receivers can get a key's events out of order, or twice"
+        Safety Problem AWS_FIFO "aws.fifo" "receivers can get a key's events out of order"
             or "use a FIFO queue or topic, whose name ends in .fifo";
-        Optional Warning AWS_SUBSCRIPTIONS "aws.subscriptions"
+        Safety Problem AWS_SUBSCRIPTIONS "aws.subscriptions"
             "SNS confirms and discards events that no subscription takes"
-            or "subscribe a queue to the topic before the relay starts";
+            or "subscribe a queue to the topic, and confirm the subscription";
         Optional Note AWS_READ_RIGHT "aws.read-right"
             "the relay cannot check its destination before it sends"
             or "allow sqs:GetQueueAttributes or sns:GetTopicAttributes";

@@ -3,12 +3,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use postrider_core::safety::check_accept;
 use postrider_core::{Error, Result, Secret, Unroutable};
 use postrider_encoding::{Encoding, MessageConfig};
 use postrider_settings::Settings;
 use postrider_settings::units::{KIB, MIB, TIMEOUTS};
 use postrider_transport::TlsConfig;
 
+use crate::codes;
 use crate::encode::{MAX_ATTRIBUTES, is_attribute_name};
 
 /// Settings of the sink that sends to a queue of Amazon SQS.
@@ -67,9 +69,13 @@ pub struct AwsConfig {
     #[setting(shape = Texts)]
     pub first_attributes: Vec<String>,
     /// Sends the key as the message group to a standard queue or topic too, for fair queues.
+    /// That keeps no order.
     pub fair_queue: bool,
     /// What happens to an event whose queue or topic does not exist.
     pub unroutable: Unroutable,
+    /// The risks to take instead of waiting: `aws.fifo` or `aws.subscriptions`.
+    #[setting(shape = Texts, comma_separated)]
+    pub accept: Vec<String>,
     /// The maximum number of concurrent requests, each with up to ten events.
     #[setting(default = "16", range = 1..=1_024)]
     pub concurrency: usize,
@@ -88,6 +94,7 @@ impl AwsConfig {
     /// Checks the settings that depend on each other, and the form of names and credentials.
     pub(crate) fn check(&self) -> Result<()> {
         self.tls.check()?;
+        check_accept(&self.accept, codes::AWS)?;
         let names = &self.first_attributes;
         if let Some(name) = names.iter().find(|name| !is_attribute_name(name)) {
             let problem = format!("AWS does not allow the name {name:?}");

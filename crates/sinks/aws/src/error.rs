@@ -120,6 +120,13 @@ impl Failure {
         }
     }
 
+    /// Returns whether the service lacks the action, as an emulator may.
+    pub(crate) fn is_unknown_action(&self) -> bool {
+        let Self::Refused(refusal) = self else { return false };
+        let code = refusal.code.trim_end_matches("Exception");
+        refusal.status == 501 || ["InvalidAction", "UnknownOperation"].contains(&code)
+    }
+
     /// Returns the error for the destination with this URL or ARN.
     pub(crate) fn into_error(self, service: &Service, to: &str, unroutable: Unroutable) -> Error {
         use ErrorKind::{Permanent, Throttled, Transient};

@@ -4,16 +4,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::future::join_all;
 use postrider_adapter::Observation::{self, AsAssumed, Inconclusive, Otherwise};
 use postrider_adapter::{
     AddressForm, Assumptions, Checklist, CodeGroups, Declare, Experiment, Preview, ScratchSettings,
     SharedParts, SinkAdapter, SinkProfile, keep_names, skip_varying_destination,
 };
-use postrider_core::{Error, Outcome, PartitionId, Publish, Record, Result, Sink};
+use postrider_core::{Error, Notice, Outcome, PartitionId, Publish, Record, Result, Sink, Topic};
 use postrider_settings::{Section, Settings, SinkContext, SinkSettings};
 
 use crate::codes;
 use crate::config::{SnsConfig, SqsConfig};
+use crate::error::Cause;
 use crate::publish::AwsSink;
 use crate::target::{self, Service, Target};
 
@@ -74,7 +76,7 @@ impl<C: SinkSettings> SinkAdapter for AwsKind<C> {
     }
 
     fn list_unshared_keys(&self, _: &Section) -> Option<&'static [&'static str]> {
-        Some(&["queue_url", "topic_arn", "source", "headers", "body"])
+        Some(&["queue_url", "topic_arn", "source", "headers", "body", "accept"])
     }
 
     fn build_shared(
@@ -120,7 +122,32 @@ impl<C: SinkSettings> SinkAdapter for AwsKind<C> {
     async fn examine(&self, section: &Section, checklist: &mut Checklist, _: Duration) -> bool {
         skip_varying_destination(checklist, &self.list_destinations(section).concat());
         checklist.skip(codes::SINK_RIGHTS, "only sending shows the right to send");
+        // These two are decided whatever the event is. A later finding still counts.
+        checklist.record(codes::AWS_FIFO, None);
+        if *self.service == target::SQS {
+            checklist.record(codes::AWS_SUBSCRIPTIONS, None);
+        }
         true
+    }
+
+    async fn examine_topics(&self, section: &Section, topics: &[Topic]) -> Result<Vec<Notice>> {
+        let sink = &(self.create)(&C::read(section))?;
+        // `Sink::examine` finds this too, but only if AWS answers.
+        let mut notices = Vec::from_iter(sink.examine_order());
+        if *self.service == target::SQS || !sink.target.is_varying() {
+            return Ok(notices);
+        }
+        let addresses = topics.iter().filter_map(|topic| sink.target.find_topic_address(topic));
+        let looks = addresses.map(|to| async move { (sink.examine_subscriptions(&to).await, to) });
+        let mut error = None;
+        for (found, to) in join_all(looks).await {
+            match found {
+                Ok(found) => notices.extend(found),
+                Err(failure) if matches!(failure.cause(), Cause::Missing | Cause::Rights) => {}
+                Err(failure) => error = Some(sink.convert(failure, &to)),
+            }
+        }
+        error.filter(|_| notices.is_empty()).map_or(Ok(notices), Err)
     }
 
     fn list_destinations(&self, section: &Section) -> Vec<String> {

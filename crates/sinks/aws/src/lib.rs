@@ -12,6 +12,7 @@ mod error;
 pub mod kind;
 mod login;
 mod publish;
+mod safety;
 mod target;
 
 pub use config::{AwsConfig, SnsConfig, SqsConfig};

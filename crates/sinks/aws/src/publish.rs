@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
+use postrider_core::safety::refuse_unsafe;
 use postrider_core::{
     Capabilities, Chain, Code, Error, Level, Notice, Outcome, Publish, Record, Result, Sink,
 };
@@ -24,6 +25,7 @@ use crate::config::{AwsConfig, SnsConfig, SqsConfig};
 use crate::encode::{Entry, EntryEncoder, build_composer};
 use crate::error::{Cause, Failure};
 use crate::login::Login;
+use crate::safety::Looks;
 use crate::target::Target;
 
 /// AWS's limit on the messages in one batch.
@@ -39,7 +41,8 @@ const DEDUP_WINDOW: Duration = Duration::from_secs(300);
 /// Sends events to Amazon SQS or SNS. Its connections run on a thread of its own.
 ///
 /// # Ordering
-/// A FIFO queue or topic keeps each key's order. A standard one does not.
+/// A FIFO queue or topic keeps each key's order. A standard one does not, so the sink waits unless
+/// `accept` has `aws.fifo`.
 /// # Cancellation
 /// After a dropped `publish`, the events are sent again with the same deduplication ids.
 pub struct AwsSink {
@@ -47,7 +50,8 @@ pub struct AwsSink {
     pub(crate) login: Arc<Reloading<Login>>,
     pub(crate) encoder: EntryEncoder,
     max_message_bytes: usize,
-    config: AwsConfig,
+    pub(crate) config: AwsConfig,
+    pub(crate) looks: Looks,
     /// Each request needs one permit. Closing the sink closes the semaphore.
     permits: Semaphore,
 }
@@ -94,6 +98,7 @@ impl AwsSink {
             target,
             max_message_bytes,
             config: config.clone(),
+            looks: Looks::default(),
             permits: Semaphore::new(config.concurrency),
         })
     }
@@ -128,7 +133,7 @@ impl AwsSink {
 
     /// Runs one request of `login`'s client, within the `concurrency` limit and with valid
     /// credentials.
-    async fn run_request<T>(
+    pub(crate) async fn run_request<T>(
         &self,
         login: &Login,
         request: impl Future<Output = Result<T, Failure>>,
@@ -163,12 +168,11 @@ impl AwsSink {
     /// Sends a batch. For some faults of one message, AWS refuses the whole request and does not
     /// name the message. Each message is then sent alone, so that only the faulty one fails.
     async fn deliver(&self, Batch { to, entries, .. }: &Batch) -> Vec<Settled> {
-        let fail = |entries: &[(usize, Entry)], failure| {
-            let error = self.convert(failure, to);
-            Vec::from_iter(
-                entries.iter().map(|(index, _)| (*index, Outcome::Failed(error.clone()))),
-            )
-        };
+        let fail =
+            |entries: &[(usize, Entry)], failure| fail_all(entries, &self.convert(failure, to));
+        if let Err(error) = self.require_safe(to).await {
+            return fail_all(entries, &error);
+        }
         let failure = match self.send(to, entries).await {
             Ok(settled) => return settled,
             Err(failure) => failure,
@@ -182,12 +186,16 @@ impl AwsSink {
         each.flat_map(|(result, one)| result.unwrap_or_else(|failure| fail(one, failure))).collect()
     }
 
-    fn convert(&self, failure: Failure, to: &str) -> Error {
+    pub(crate) fn convert(&self, failure: Failure, to: &str) -> Error {
         // Each queue and topic has its own quota, so throttling affects the whole sink only if the
         // destination is constant.
         let is_shared = failure.cause() == Cause::Throttling && !self.target.is_varying();
         failure.into_error(self.target.service, to, self.config.unroutable).over_quota(is_shared)
     }
+}
+
+fn fail_all(entries: &[(usize, Entry)], error: &Error) -> Vec<Settled> {
+    entries.iter().map(|(index, _)| (*index, Outcome::Failed(error.clone()))).collect()
 }
 
 #[async_trait]
@@ -224,7 +232,7 @@ impl Sink for AwsSink {
     }
 
     async fn check(&self) -> Result<()> {
-        for notice in self.examine().await? {
+        for notice in refuse_unsafe(self.examine().await?, &self.config.accept)? {
             if notice.code.is_some_and(|code| code.level != Level::Note) {
                 tracing::warn!(event = "aws_weak_setting", code = notice.code_id(), "{notice}");
             }
@@ -234,24 +242,21 @@ impl Sink for AwsSink {
 
     async fn examine(&self) -> Result<Vec<Notice>> {
         let to = self.target.format_checked_address()?;
-        let noun = self.target.service.noun;
-        let advise = |code: &'static Code, found: &str| {
-            code.notice(format!("the {noun} {found}")).with_remedy(code.remedy)
-        };
-        let login = self.login.get_recent();
-        let found = match self.run_request(&login, login.client.is_discarding(&to)).await {
-            Ok(is_discarding) => is_discarding
-                .then(|| advise(codes::AWS_SUBSCRIPTIONS, "has no confirmed subscription")),
+        let is_varying = self.target.is_varying();
+        let found = match self.examine_subscriptions(&to).await {
+            // No event goes to the name that stands in for a varying one.
+            Ok(found) => found.filter(|_| !is_varying),
             Err(failure) => match failure.cause() {
-                Cause::Missing | Cause::Rights if self.target.is_varying() => None,
+                Cause::Missing | Cause::Rights if is_varying => None,
                 // A role that may send but not read attributes is enough, so this is only a note.
-                Cause::Rights => Some(advise(codes::AWS_READ_RIGHT, "hides its attributes")),
+                Cause::Rights => {
+                    let name = &self.target.written_name;
+                    Some(self.advise(codes::AWS_READ_RIGHT, name, "hides its attributes"))
+                }
                 _ => return Err(self.convert(failure, &to)),
             },
         };
-        let order = (!self.target.is_fifo())
-            .then(|| advise(codes::AWS_FIFO, "is not FIFO, so order is not kept"));
-        Ok(order.into_iter().chain(found).collect())
+        Ok(self.examine_order().into_iter().chain(found).collect())
     }
 
     async fn close(&self) -> Result<()> {

@@ -42,6 +42,8 @@ pub(crate) struct Target {
     /// The URL or ARN up to the name.
     prefix: String,
     name: Template,
+    /// The whole name with its placeholders.
+    pub written_name: String,
     /// The end of the name: `.fifo`, or empty for a standard queue or topic.
     suffix: &'static str,
 }
@@ -93,6 +95,7 @@ impl Target {
                 Error::for_setting(key, error.problem())
                     .with_remedy(error.remedy().unwrap_or_default())
             })?,
+            written_name: name.to_owned(),
             region: choose_region(key, region, config)?,
             endpoint: choose_endpoint(key, origin, config)?,
             prefix: prefix.to_owned(),
@@ -119,6 +122,14 @@ impl Target {
     pub(crate) fn render_address(&self, event: &Event) -> Result<String> {
         let name = self.name.render(event, Escape::None)?.replace('.', "-");
         self.format_address(&name).map_err(|error| error.with_code(codes::SINK_DESTINATION))
+    }
+
+    /// Returns the URL or ARN for the events of a topic, if the topic alone decides it.
+    #[cfg(feature = "kind")]
+    pub(crate) fn find_topic_address(&self, topic: &postrider_core::Topic) -> Option<String> {
+        let stem = self.written_name.strip_suffix(self.suffix)?;
+        // A name that still has a placeholder is not valid.
+        self.format_address(&stem.replace("{topic}", topic.as_str()).replace('.', "-")).ok()
     }
 
     /// Returns the URL or ARN whose attributes `Sink::check` reads.

@@ -56,6 +56,26 @@ impl Request {
         Reply::new(200, json!({"Successful": all, "Attributes": {"QueueArn": "a"}}))
     }
 
+    /// Returns whether the request has messages for SQS or SNS.
+    pub fn is_batch(&self) -> bool {
+        !self.list_entries().is_empty() || self.body.starts_with("Action=PublishBatch")
+    }
+
+    /// Like [`confirm`](Self::confirm), but also answers as a topic that counts this many
+    /// subscriptions, and lists none.
+    pub fn answer(&self, subscriptions: u32) -> Reply {
+        let fields = || self.body.split('&').filter_map(|field| field.split_once('='));
+        let Some(("Action", action)) = fields().next() else { return self.confirm() };
+        let ids = fields().filter(|(name, _)| name.rsplit('.').next() == Some("Id"));
+        let ids = String::from_iter(ids.map(|(_, id)| format!("<member><Id>{id}</Id></member>")));
+        let result = format!(
+            "<Successful>{ids}</Successful><Subscriptions></Subscriptions><Attributes><entry>\
+             <key>SubscriptionsConfirmed</key><value>{subscriptions}</value></entry></Attributes>"
+        );
+        let result = format!("<{action}Result>{result}</{action}Result>");
+        Reply::new(200, format!("<{action}Response>{result}</{action}Response>"))
+    }
+
     /// Returns a refusal of the whole request, in its service's protocol.
     pub fn refuse(&self, status: u16, code: &str, message: &str) -> Reply {
         if self.headers.contains_key("x-amz-target") {

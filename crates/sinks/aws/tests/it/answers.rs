@@ -1,12 +1,9 @@
 //! What each answer of AWS means.
 
-use postrider_core::Sink;
 use postrider_servers::aws::Reply;
 use serde_json::json;
 
-use crate::{
-    BOTH, build_record, describe, expect_failure, list_records, open_queue, open_topic, start,
-};
+use crate::{BOTH, build_record, describe, expect_failure, list_records, open_queue, start};
 
 #[tokio::test]
 async fn each_refusal_of_a_request_has_its_kind_and_is_not_retried() {
@@ -141,19 +138,5 @@ async fn a_refused_entry_and_a_long_page_keep_their_evidence() {
         assert!(error.evidence().unwrap().answer().contains("<b>no"));
         assert_eq!(error.evidence().unwrap().is_truncated(), is_long);
         assert!(!error.chain().contains(['\n', '<']), "{error:?}");
-    }
-}
-
-#[tokio::test]
-async fn the_check_warns_of_a_topic_without_subscriptions() {
-    for (count, expected) in [(0, vec!["aws.subscriptions"]), (1, vec![])] {
-        let body = format!(
-            "<GetTopicAttributesResponse><GetTopicAttributesResult><Attributes><entry>\
-             <key>SubscriptionsConfirmed</key><value>{count}</value></entry></Attributes>\
-             </GetTopicAttributesResult></GetTopicAttributesResponse>"
-        );
-        let (front, _) = start(move |_| Reply::new(200, &body));
-        let notices = open_topic(&front, "t.fifo", "").examine().await.unwrap();
-        assert_eq!(Vec::from_iter(notices.iter().filter_map(|one| one.code_id())), expected);
     }
 }

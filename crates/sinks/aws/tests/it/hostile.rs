@@ -12,7 +12,8 @@ use crate::{BOTH, expect_failure, start};
 #[tokio::test]
 async fn a_hostile_server_confirms_nothing() {
     run_suite(Protocol::Http, async |case| {
-        let text = format!("queue_url = '{}/1/q'\n{LOGIN}", case.format_url("http", "https"));
+        let url = case.format_url("http", "https");
+        let text = format!("queue_url = '{url}/1/q.fifo'\n{LOGIN}");
         let sink = AwsSink::for_queue(&from_toml(&text).unwrap()).unwrap();
         assert!(!is_confirmed_within(&sink, case.timeout).await);
         let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();

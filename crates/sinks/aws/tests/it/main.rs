@@ -5,6 +5,7 @@
 mod answers;
 mod hostile;
 mod messages;
+mod safety;
 mod servers;
 mod settings;
 mod suite;
@@ -24,17 +25,25 @@ use postrider_servers::aws::{
 use postrider_settings::from_toml;
 use postrider_sink_aws::AwsSink;
 
-/// Opens a sink for the destination of this name, with more settings.
+/// Opens a sink for the destination of this name, with more settings. Unless they have `accept`,
+/// the sink takes every risk, and so makes no request but the batches.
 type Open = fn(&Front, &str, &str) -> AwsSink;
 const BOTH: [Open; 2] = [open_queue, open_topic];
 
+fn add_accept(more: &str) -> String {
+    let all = "accept = ['aws.fifo', 'aws.subscriptions']\n";
+    [if more.contains("accept") { "" } else { all }, more].concat()
+}
+
 fn open_queue(front: &Front, name: &str, more: &str) -> AwsSink {
+    let more = add_accept(more);
     let url = format_queue_url(front.address().port(), name);
     let config = from_toml(&format!("queue_url = '{url}'\ntimeout = '1m'\n{LOGIN}{more}"));
     AwsSink::for_queue(&config.expect("well-formed")).expect("valid")
 }
 
 fn open_topic(front: &Front, name: &str, more: &str) -> AwsSink {
+    let more = add_accept(more);
     let config = from_toml(&format!(
         "topic_arn = '{}'\nendpoint = 'http://{}'\ntimeout = '1m'\n{LOGIN}{more}",
         format_topic_arn(name),

@@ -40,7 +40,7 @@ async fn run_suite(backend: &Backend) {
 async fn check_own_behaviours(Backend { server, create, open, .. }: &Backend) {
     let address = server.address();
     let (front, _) = start(move |request| request.send_to(address).expect("an answer"));
-    let sink = open(&front, "late.fifo", "");
+    let sink = open(&front, "late.fifo", "accept = []");
     assert_eq!(sink.check().await.expect_err("missing").code_id(), Some("sink.destination"));
     assert_eq!(describe(&sink, &list_records(1)).await, ["throttled sink.destination"]);
     create(server, "late.fifo").expect("created");

@@ -39,6 +39,7 @@ fn settings_that_do_not_fit_together_are_refused_by_their_key() {
         (LOGIN.replace("access_key_id", "source"), "access_key_id: is missing"),
         (format!("{LOGIN}session_token = \"a\\nb\""), "access_key_id: it, its secret"),
         (format!("{LOGIN}first_attributes = ['AWS.a']"), "first_attributes: "),
+        (format!("{LOGIN}accept = ['aws.size']"), "accept: "),
         (format!("{LOGIN}endpoint = '127.0.0.1:1'"), "endpoint: "),
     ] {
         let config = from_toml(&format!("queue_url = 'http://127.0.0.1:1/1/q'\n{settings}"));
