@@ -607,8 +607,8 @@ pub(crate) enum ConfigCommand {
     },
     /// Say what the file will do, by comparing it with the database; changes nothing
     #[command(after_help = "\
-The exit code is 8 if a sink would get events again, is renamed or gone, or if another group
-runs it.
+The exit code is 8 if a sink would get events again, is renamed or gone, has an unsafe
+destination, or if another group runs it.
 
 Example:
   postrider config plan --config new.toml")]

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use postrider_adapter::Finding;
 use postrider_adapter::text::escape;
-use postrider_core::{Code, Level, Notice};
+use postrider_core::{Code, Level, Notice, Step};
 use postrider_host::health::shorten_advice;
 use serde_json::{Value as Json, json};
 
@@ -49,8 +49,16 @@ pub(super) fn print_failure(failure: &Failure, subject: &str, output: Output) ->
         output.print_line(format!("  found:  {}", escape(&finding.found)))?;
         output.print_line(format!("  why:    {}", check.why))?;
         output.print_line(format!("  remedy: {}", escape(&finding.remedy)))?;
+        if check.step == Step::Safety && *level == Level::Problem {
+            output.print_line(format!("  or:     {}", describe_accepting(check)))?;
+        }
     }
     Ok(())
+}
+
+/// Says how to go on in spite of an unsafe destination.
+pub(super) fn describe_accepting(code: &Code) -> String {
+    format!("to take the risk, add {:?} to the sink's accept list", code.id)
 }
 
 /// Returns a finding of the doctor as JSON.

@@ -1,12 +1,13 @@
 //! `explain`: the reason and the remedy of a code.
 
 use anyhow::Result;
-use postrider_core::Code;
+use postrider_core::{Code, Step};
 use postrider_host::error::Usage;
 use postrider_kinds::KINDS;
 use postrider_settings::suggest;
 use serde_json::json;
 
+use super::advice::describe_accepting;
 use crate::output::{Output, TextStyle};
 
 /// Prints the reason and the remedy of the given code, or of all codes.
@@ -25,11 +26,14 @@ pub(super) fn run(given: Option<&str>, output: Output) -> Result<()> {
             return Err(Usage(text + &hint).into());
         }
     }
-    for Code { id, level, why, remedy, .. } in all {
+    for code @ Code { id, level, why, remedy, .. } in all {
         let level = level.name();
         let document = json!({ "code": id, "level": level, "why": why, "remedy": remedy });
         let id = output.paint(TextStyle::Strong, *id);
-        let text = format!("{id} ({level})\n  why:    {why}\n  remedy: {remedy}");
+        let mut text = format!("{id} ({level})\n  why:    {why}\n  remedy: {remedy}");
+        if code.step == Step::Safety {
+            text += &format!("\n  or:     {}", describe_accepting(code));
+        }
         output.print_result(&document, &text)?;
     }
     Ok(())

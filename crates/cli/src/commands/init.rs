@@ -1,13 +1,15 @@
 //! `init`: create the outbox and Postrider's other tables.
 //!
-//! Invariant: running it again changes nothing.
+//! Invariant: running it again changes nothing. The tables are made before an unsafe destination
+//! is refused, because applications need them to append.
 
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use postrider_adapter::text::escape;
-use postrider_core::pluralise;
+use postrider_core::{ErrorKind, Notice, pluralise};
 use postrider_host::config::{Config, Deployment, Requirement};
+use postrider_host::destinations::Inspector;
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::partitions::list_open;
 use serde_json::json;
@@ -22,12 +24,12 @@ use crate::output::{Output, TextStyle};
 /// Creates or upgrades the schema.
 ///
 /// # Errors
-/// When the database can't be opened or changed.
+/// When the database can't be opened or changed, or a sink's destination is unsafe.
 pub(super) fn run(global: &GlobalArgs, args: &InitArgs, output: Output) -> Result<ExitCode> {
     let deployment = if args.create_destinations {
         Deployment::Single(Box::new(load_full_config(global)?))
     } else {
-        load_selected(global, Requirement::Source)?
+        load_selected(global, Requirement::SourceAndReadableSinks)?
     };
     // Both take the steps of `migrate`. A fleet also has a control database to prepare, and its
     // exit code may allow for members that fail.
@@ -49,7 +51,10 @@ pub(super) fn run(global: &GlobalArgs, args: &InitArgs, output: Output) -> Resul
         let partitions = partitions.source_context("list partitions")?.len();
         let mut advice = opened.collect_advice().await;
         advice.weaker.extend(config.list_weak_settings());
+        let verdict = Box::pin(Inspector::default().judge(&opened, &config, &args.topic)).await;
+        advice.weaker.extend(verdict.notes);
         if output.json {
+            advice.attention.extend(verdict.refusals.iter().cloned());
             let answer = json!({
                 "source": opened.shown,
                 "identity": opened.source.identity(),
@@ -76,8 +81,16 @@ pub(super) fn run(global: &GlobalArgs, args: &InitArgs, output: Output) -> Resul
             }
             print_advice(&advice.attention, &advice.weaker, output)?;
         }
-        Ok(ExitCode::SUCCESS)
+        let refusal = merge_refusals(&verdict.refusals);
+        refusal.map_or(Ok(ExitCode::SUCCESS), |why| Err(why.to_error(ErrorKind::Permanent).into()))
     })
+}
+
+/// Returns why `init` fails for a database whose tables are ready, if a sink is refused.
+pub(super) fn merge_refusals(refusals: &[Notice]) -> Option<Notice> {
+    let (last, earlier) = refusals.split_last()?;
+    let earlier = String::from_iter(earlier.iter().map(|one| format!("{one}; ")));
+    Some(last.clone().prefixed(&format!("the tables are ready, but not the sinks: {earlier}")))
 }
 
 /// Creates the sinks' missing destinations, and returns a sentence for each.

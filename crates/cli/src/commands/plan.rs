@@ -1,6 +1,6 @@
 //! `config plan`: prints what a file will do to each sink.
 //!
-//! Invariant: the command changes nothing, and connects to no sink.
+//! Invariant: the command changes nothing, and sends no event.
 
 use std::cell::Cell as Flag;
 use std::process::ExitCode;
@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use postrider_host::config::{Config, Requirement};
+use postrider_host::destinations::Inspector;
 use postrider_host::error::SourceContext;
 use postrider_host::open;
 use postrider_host::plan::{Change, Count, Holder, Plan, SinkPlan};
@@ -37,10 +38,15 @@ pub(super) fn run(
     let deployment = load_members(global, selection, Requirement::SourceAndSinks)?;
     deployment.check_sinks()?;
     let needs_review = Flag::new(false);
+    let inspector = Inspector::default();
     let action = Action::for_list(selection, "sink", &HEADING);
     let code = action.run(&deployment, output, async |config: &Config, _: Turn| {
         let opened = open(config).await?;
-        let plan = Plan::read(&opened, config, COUNT_TIME).await.source_context("make the plan")?;
+        let plan = Plan::read(&opened, config, COUNT_TIME).await;
+        let mut plan = plan.source_context("make the plan")?;
+        let verdict = Box::pin(inspector.judge(&opened, config, &[])).await;
+        plan.warnings.extend(verdict.refusals);
+        plan.advice.extend(verdict.notes);
         needs_review.set(needs_review.get() || !plan.warnings.is_empty());
         Ok(plan)
     })?;

@@ -37,7 +37,7 @@ pub(super) fn load_selected(global: &GlobalArgs, requirement: Requirement) -> Re
     let Some(path) = &global.source else {
         return load_file(&global.config, name, requirement, Lookup::Resolve);
     };
-    if requirement != Requirement::Source {
+    if !requirement.is_source_enough() {
         let text =
             "this command needs sinks, which --source cannot define; use a configuration file";
         return Err(Usage(text.to_owned()).into());
@@ -181,7 +181,7 @@ pub(super) fn run_until_stopped(
 /// # Errors
 /// When the runtime can't start, or the future fails.
 pub(super) fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
-    let tracing = logging::start(&logging::quiet_config(), None)?;
+    let tracing = logging::start_quiet()?;
     let result = run_future(future);
     tracing.finish();
     result

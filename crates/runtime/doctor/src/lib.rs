@@ -101,7 +101,7 @@ pub async fn examine_member(
     for one in chosen.clone() {
         if problems.is_some() {
             // The sink cannot be built, because its secrets were not looked up.
-            sinks.push(sink::examine_sink(one, None));
+            sinks.push(sink::examine_sink(one, None, Vec::new()));
             continue;
         }
         let built = one.build_passive().map_err(|error| {
@@ -109,7 +109,8 @@ pub async fn examine_member(
             notice.code = notice.code.filter(|code| code.step == Step::Read);
             notices.push(notice);
         });
-        sinks.push(sink::examine_sink(one, built.ok()));
+        let topics = Box::pin(sink::list_topics(config, one)).await;
+        sinks.push(sink::examine_sink(one, built.ok(), topics));
     }
     of_config.record_notices(codes::CONFIG_VALID, &notices);
     if problems.is_none() {

@@ -9,6 +9,7 @@ pub mod build;
 mod bulletin;
 pub mod config;
 pub mod control;
+pub mod destinations;
 pub mod error;
 pub mod first_checkpoints;
 pub mod fleet;

@@ -13,11 +13,13 @@ use postrider_adapter::Advice;
 use postrider_adapter::text::escape;
 use postrider_core::Notice;
 use postrider_host::config::{Config, Deployment};
+use postrider_host::destinations::{Inspector, Verdict};
 use serde_json::{Value as Json, json};
 
 use crate::args::InitArgs;
 use crate::commands::advice::{add_advice, print_advice};
-use crate::commands::members::{Members, run_within};
+use crate::commands::init::merge_refusals;
+use crate::commands::members::{MAX_ROWS, Members, run_within};
 use crate::commands::migrate::migrate;
 use crate::commands::prepare::{block_on, find_control};
 use crate::output::{Output, TextStyle, print_note};
@@ -30,9 +32,18 @@ const CONTROL: &str = "control database";
 struct InitReport {
     changes: Vec<String>,
     advice: Advice,
+    verdict: Verdict,
 }
 
 type InitResult = Result<InitReport, Notice>;
+
+/// Returns why a database or its sinks are not ready.
+fn find_failure(result: &InitResult) -> Option<Notice> {
+    match result {
+        Ok(report) => merge_refusals(&report.verdict.refusals),
+        Err(why) => Some(why.clone()),
+    }
+}
 
 /// Creates or upgrades every schema.
 ///
@@ -41,7 +52,7 @@ type InitResult = Result<InitReport, Notice>;
 pub(crate) fn run(deployment: &Deployment, args: &InitArgs, output: Output) -> Result<ExitCode> {
     // Progress is printed as lines and not as a bar, because a deployment's log is not a terminal.
     let show_progress = |subject: &str, result: &InitResult| {
-        let state = result.as_ref().err().map_or("ready".into(), |why| format!("failed: {why}"));
+        let state = find_failure(result).map_or("ready".into(), |why| format!("failed: {why}"));
         if !output.is_quiet {
             print_note(&format!("{}: {}", escape(subject), escape(&state)));
         }
@@ -49,8 +60,9 @@ pub(crate) fn run(deployment: &Deployment, args: &InitArgs, output: Output) -> R
     block_on(async {
         let control = find_control(deployment)?;
         let timeout = args.visit.timeout.unwrap_or(TIMEOUT);
-        let control =
-            control.as_ref().map(|config| run_within(timeout, prepare(config, args, None)));
+        let inspector = &Inspector::default();
+        let control = control.as_ref();
+        let control = control.map(|one| run_within(timeout, prepare(one, args, None, inspector)));
         let control = OptionFuture::from(control).await;
         control.iter().for_each(|result| show_progress(CONTROL, result));
         let members = Members::list(deployment).await?;
@@ -60,11 +72,12 @@ pub(crate) fn run(deployment: &Deployment, args: &InitArgs, output: Output) -> R
             show_progress(&format!("[{}/{total}] {name}", results.len() + 1), &result);
             results.insert(name.to_owned(), result);
         };
-        let work = async |config: &Config| prepare(config, args, args.writer.as_deref()).await;
+        let writer = args.writer.as_deref();
+        let work = async |config: &Config| prepare(config, args, writer, inspector).await;
         members.visit(&args.visit, TIMEOUT, work, report).await;
 
-        let ready = results.values().filter(|result| result.is_ok()).count();
-        let weaker = deployment.list_weak_settings();
+        let ready = results.values().filter(|result| find_failure(result).is_none()).count();
+        let weaker = [deployment.list_weak_settings(), list_notes(&results)].concat();
         let is_control_ready = control.as_ref().is_none_or(Result::is_ok);
         if output.json {
             let answer = json!({
@@ -92,15 +105,33 @@ pub(crate) fn run(deployment: &Deployment, args: &InitArgs, output: Output) -> R
     })
 }
 
-async fn prepare(config: &Config, args: &InitArgs, writer: Option<&str>) -> Result<InitReport> {
+/// Returns the first notes about the sinks, each once, because members tend to share them.
+fn list_notes(results: &BTreeMap<String, InitResult>) -> Vec<Notice> {
+    let mut notes = Vec::new();
+    for note in results.values().flatten().flat_map(|report| &report.verdict.notes) {
+        if notes.len() < MAX_ROWS && !notes.contains(note) {
+            notes.push(note.clone());
+        }
+    }
+    notes
+}
+
+async fn prepare(
+    config: &Config,
+    args: &InitArgs,
+    writer: Option<&str>,
+    inspector: &Inspector,
+) -> Result<InitReport> {
     let opened = migrate(config, args, writer).await?;
     let advice = opened.collect_advice().await;
-    Ok(InitReport { changes: opened.changes, advice })
+    let verdict = Box::pin(inspector.judge(&opened, config, &[])).await;
+    Ok(InitReport { changes: opened.changes, advice, verdict })
 }
 
 fn to_json(name: &str, result: InitResult) -> Json {
-    let error = result.as_ref().err().cloned();
-    let InitReport { changes, advice } = result.unwrap_or_default();
+    let error = find_failure(&result);
+    let InitReport { changes, mut advice, verdict } = result.unwrap_or_default();
+    advice.weaker.extend(verdict.notes);
     let answer = json!({
         "name": name,
         "ready": error.is_none(),
@@ -117,12 +148,11 @@ fn print_result(name: &str, result: &InitResult, output: Output) -> Result<()> {
         let word = output.paint(style, word);
         output.print_line(format!("{}: {word} {}{code}", escape(name), escape(notice)))
     };
-    let InitReport { changes, advice } = match result {
-        Ok(report) => report,
-        Err(why) => return Ok(print(TextStyle::Bad, "failed:", why)?),
-    };
-    for change in changes {
-        output.print_line(escape(&format!("{name}: {change}")))?;
+    if let Ok(InitReport { changes, advice, .. }) = result {
+        for change in changes {
+            output.print_line(escape(&format!("{name}: {change}")))?;
+        }
+        advice.attention.iter().try_for_each(|one| print(TextStyle::Warn, "attention:", one))?;
     }
-    Ok(advice.attention.iter().try_for_each(|one| print(TextStyle::Warn, "attention:", one))?)
+    Ok(find_failure(result).iter().try_for_each(|why| print(TextStyle::Bad, "failed:", why))?)
 }

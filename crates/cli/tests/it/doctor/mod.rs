@@ -6,6 +6,8 @@
 #[cfg(feature = "sqs")]
 mod aws;
 mod case;
+#[cfg(feature = "sqs")]
+mod destinations;
 mod installation;
 #[cfg(feature = "kafka")]
 mod kafka;

@@ -140,6 +140,11 @@ impl Plan {
                 continue;
             };
             scratch.set.extend([("name", own_name.into()), ("from", "oldest".into())]);
+            let risks = Vec::from_iter(sink.list_risks().iter().map(|code| code.id));
+            if to.is_some() && !risks.is_empty() {
+                // Only test events go there. A refusal would advise to weaken the real sink.
+                scratch.set.push((postrider_core::safety::ACCEPT_KEY, risks.into()));
+            }
             let mut table = table.as_table().cloned().unwrap_or_default();
             // A filter would drop the probe's events, and a rate limit would cap the measured rate.
             table.retain(|key, _| !config::is_rule_key(key));

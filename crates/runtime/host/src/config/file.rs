@@ -57,13 +57,13 @@ fn read_bounded(file: impl Read) -> std::io::Result<Vec<u8>> {
 }
 
 fn explain_unreadable(file: &Path, requirement: Requirement, error: &std::io::Error) -> Problems {
-    let text = match (error.kind(), requirement) {
-        (std::io::ErrorKind::NotFound, Requirement::Source) => advise(
+    let text = match (error.kind(), requirement.is_source_enough()) {
+        (std::io::ErrorKind::NotFound, true) => advise(
             "there is no such file",
             "create it with postrider config new DATABASE DESTINATION, choose another file with \
              --config, or give a SQLite database with --source",
         ),
-        (std::io::ErrorKind::NotFound, Requirement::SourceAndSinks | Requirement::Serve) => advise(
+        (std::io::ErrorKind::NotFound, false) => advise(
             "there is no such file",
             "create it with postrider config new DATABASE DESTINATION, or choose another file with \
              --config",

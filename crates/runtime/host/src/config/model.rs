@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use axum::http::Uri;
 use postrider_adapter::{Kinds, OpenSource, Opening, SinkAdapter, SourceAdapter};
-use postrider_core::{ConsumerName, Error, GroupName, Notice, SchemaOnOpen, Sink};
+use postrider_core::safety::{ACCEPT_KEY, check_accept};
+use postrider_core::{Code, ConsumerName, Error, GroupName, Notice, SchemaOnOpen, Sink, Step};
 use postrider_relay::{SinkOptions, SystemClock};
 use postrider_settings::units::{format_duration, to_millis};
 use postrider_settings::{
@@ -153,8 +154,8 @@ pub struct SinkConfig {
 }
 
 impl SinkConfig {
-    /// Builds the sink for `doctor`, without connecting. The setting that lets `Sink::check` create
-    /// a missing topic or queue is turned off.
+    /// Builds the sink for an examination, without connecting. The setting that lets `Sink::check`
+    /// create a missing topic or queue is turned off.
     ///
     /// # Errors
     /// When the sink's settings are invalid.
@@ -165,6 +166,17 @@ impl SinkConfig {
         let as_written = adapter.build(section, self.make_context())?;
         let Some(key) = adapter.creating_key() else { return Ok(as_written) };
         adapter.build(&section.clone().without(key), self.make_context())
+    }
+
+    /// Returns the codes of the unsafe set-ups that a sink of this kind can find.
+    pub fn list_risks(&self) -> Vec<&'static Code> {
+        let all = self.chosen.adapter.declared().codes.concat();
+        all.into_iter().filter(|code| code.step == Step::Safety).collect()
+    }
+
+    /// Returns the value of the setting `accept`.
+    pub fn list_accepted(&self) -> Vec<String> {
+        self.chosen.section.find(ACCEPT_KEY).unwrap_or_default()
     }
 
     /// Turns an error of the sink's settings into a problem at the right line of the file.
@@ -296,9 +308,8 @@ impl Config {
 
     /// Returns a problem if `[serve]` needs something that this source does not support.
     pub(super) fn check_serve(&self) -> Option<Problem> {
-        let ServeSettings { feed, sections, .. } = self.serve.as_ref()?;
-        let keeps_cursors = feed.readers.iter().any(|reader| reader.keep_cursor);
-        let error = self.source.adapter.check_serve(&self.source.section, keeps_cursors).err()?;
+        let ServeSettings { sections, .. } = self.serve.as_ref()?;
+        let error = self.source.adapter.check_serve(&self.source.section).err()?;
         let Section { place, name, .. } = &sections[0];
         Some(Problem { place: *place, key: name.clone(), text: error.to_notice() })
     }
@@ -309,8 +320,7 @@ impl Config {
     }
 
     fn has_reader(&self, name: &ConsumerName) -> bool {
-        let mut readers = self.serve.iter().flat_map(|serve| &serve.feed.readers);
-        readers.any(|reader| reader.consumer().as_ref() == Some(name))
+        self.list_readers().contains(name)
     }
 
     /// Finds the sinks that would share their checkpoints with a reader of the feed.
@@ -391,7 +401,10 @@ pub(super) fn build(
     let mut sinks = Vec::new();
     for chosen in parts.sinks {
         if let Some(options) = read_sink(reader, &chosen, &sinks) {
-            sinks.push(SinkConfig { options, chosen });
+            let sink = SinkConfig { options, chosen };
+            let checked = check_accept(&sink.list_accepted(), &sink.list_risks());
+            reader.problems.extend(checked.err().map(|error| sink.locate(&error)));
+            sinks.push(sink);
         }
     }
     let serve = ServeSettings::new(parts.serve, relay.retention, reader);

@@ -28,10 +28,19 @@ pub(super) fn describe_no_feed() -> Notice {
 pub enum Requirement {
     /// The source alone: `env:` and `file:` of sinks, `[admin]` and `[serve]` are not looked up.
     Source,
+    /// As `Source`, but a sink's `env:` and `file:` are looked up if all of them can be.
+    SourceAndReadableSinks,
     /// The source and at least one sink.
     SourceAndSinks,
     /// The source and `[serve]`. `env:` and `file:` of sinks are not looked up.
     Serve,
+}
+
+impl Requirement {
+    /// Returns whether a source is enough for the command.
+    pub fn is_source_enough(self) -> bool {
+        matches!(self, Self::Source | Self::SourceAndReadableSinks)
+    }
 }
 
 /// The text of a configuration file, with the options for parsing it.
@@ -94,7 +103,7 @@ impl<'a> Input<'a> {
         let (weak, references) = Default::default();
         let mut document = Document { kinds, role, reader, rest, weak, references };
         let source = document.read_source();
-        let for_relay = if requirement == Requirement::Source { Lookup::Leave } else { lookup };
+        let for_relay = if requirement.is_source_enough() { Lookup::Leave } else { lookup };
         let fixed = list_fixed_sections().map(|(name, _, keys)| {
             document.reader.lookup = if name == "admin" { for_relay } else { lookup };
             document.read_fixed(name, keys)
@@ -103,7 +112,8 @@ impl<'a> Input<'a> {
         let serve = document.read_serve();
         document.reader.lookup =
             if requirement == Requirement::Serve { Lookup::Leave } else { for_relay };
-        let sinks = document.read_sinks();
+        let tried = (requirement == Requirement::SourceAndReadableSinks).then_some(lookup);
+        let sinks = document.read_sinks(tried);
         document.report_unknown_sections();
         let Document { mut reader, weak, references, .. } = document;
         let sections = ParsedSections { kinds, source, sinks, fixed, serve, weak };
@@ -121,7 +131,7 @@ impl<'a> Input<'a> {
     }
 
     fn check_requirement(self, config: &Config, role: Role<'_>, reader: &mut Reader<'_>) {
-        if self.requirement != Requirement::Source {
+        if !self.requirement.is_source_enough() {
             reader.problems.extend(config.check_serve());
             reader.problems.extend(config.check_consumer_names());
         }
@@ -323,7 +333,8 @@ impl<'a> Document<'a> {
         Some(source)
     }
 
-    fn read_sinks(&mut self) -> Vec<AdapterSection<dyn SinkAdapter>> {
+    /// Reads each sink with the lookup `tried`, if that finds no problem, or else as usual.
+    fn read_sinks(&mut self, tried: Option<Lookup>) -> Vec<AdapterSection<dyn SinkAdapter>> {
         let Some((place, value)) = self.take("sink") else { return Vec::new() };
         let [name, header] = self.role.name_section("sink");
         let header = format!("[[{header}]]");
@@ -337,9 +348,32 @@ impl<'a> Document<'a> {
             let name = format!("{name}[{index}]");
             let place = self.reader.place_of(&item);
             let table = self.expect_table(&name, place, item.into_inner(), &header)?;
-            self.read_kind(&name, place, table, self.kinds.sinks, DeliveryConfig::keys())
+            let sink = tried.and_then(|lookup| self.try_sink(&name, place, table.clone(), lookup));
+            sink.or_else(|| {
+                self.read_kind(&name, place, table, self.kinds.sinks, DeliveryConfig::keys())
+            })
         });
         sinks.collect()
+    }
+
+    /// Reads a sink with another lookup. If the sink has a problem, nothing is reported.
+    fn try_sink(
+        &mut self,
+        name: &str,
+        place: Place,
+        table: DeTable<'_>,
+        lookup: Lookup,
+    ) -> Option<AdapterSection<dyn SinkAdapter>> {
+        let (problems, weak) = (self.reader.problems.len(), self.weak.len());
+        let usual = std::mem::replace(&mut self.reader.lookup, lookup);
+        let sink = self.read_kind(name, place, table, self.kinds.sinks, DeliveryConfig::keys());
+        self.reader.lookup = usual;
+        if self.reader.problems.len() == problems {
+            return sink;
+        }
+        self.reader.problems.truncate(problems);
+        self.weak.truncate(weak);
+        None
     }
 
     /// Returns `[serve]`, followed by its readers. The list is empty if the file has no `[serve]`.
