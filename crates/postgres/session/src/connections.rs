@@ -42,7 +42,7 @@ const CLOSE_AFTER: Duration = Duration::from_secs(30);
 pub struct Connections {
     pool: Pool<Connector>,
     /// One permit for each connection that calls which are not urgent may hold. That leaves one
-    /// connection to the leases, unless the pool has only two.
+    /// connection to the leases, unless the pool has fewer than four.
     not_urgent: Semaphore,
     /// One permit fewer, for the calls that are not made under a lease either. So checkpoints get a
     /// connection however long reads wait.
@@ -87,11 +87,13 @@ impl Connections {
             .wait_timeout(Some(options.statement_timeout))
             .build()
             .map_err(|error| Error::permanent("connections").with_source(error))?;
-        let not_urgent = options.connections.saturating_sub(1).max(2);
+        // A small pool reserves only one connection, so that one slow call does not stop all reads.
+        let reserved = if options.connections < 4 { 1 } else { 2 };
+        let ordinary = options.connections.saturating_sub(reserved).max(1);
         Ok(Self {
             pool,
-            not_urgent: Semaphore::new(not_urgent),
-            ordinary: Semaphore::new(not_urgent - 1),
+            not_urgent: Semaphore::new(ordinary + 1),
+            ordinary: Semaphore::new(ordinary),
             copies,
             timeout: options.statement_timeout,
             observed: Mutex::new(Instant::now()),

@@ -71,7 +71,8 @@ pub struct PostgresConfig {
     /// type.
     pub payload: PayloadType,
     /// The maximum number of open connections. Two are reserved for leases and checkpoints, or one
-    /// if there are only two. All but three are closed after 30 s without use.
+    /// if there are fewer than four. With two, all other calls take turns on one connection. All
+    /// but three are closed after 30 s without use.
     #[setting(default = "8", range = 2..=1_000)]
     pub connections: usize,
     /// The time limit for a statement, for a lock, and for getting a free connection.

@@ -59,7 +59,7 @@ pub struct SqlServerConfig {
     #[setting(default = "8", range = PARTITIONS)]
     pub partitions: u32,
     /// The maximum number of open connections. Two are reserved for leases and checkpoints, or one
-    /// if there are only two.
+    /// if there are fewer than four. With two, all other calls take turns on one connection.
     #[setting(default = "8", range = 2..=1_000)]
     pub connections: usize,
     /// The timeout for a statement, for a lock, and for getting a free connection. `Command

@@ -289,7 +289,7 @@ type Permits<'a> = [Option<SemaphorePermit<'a>>; 2];
 pub(crate) struct Connections {
     pool: Pool<Connector>,
     /// One permit for each connection that ordinary and fenced calls may hold. That leaves one
-    /// connection to the leases, unless the pool has only two.
+    /// connection to the leases, unless the pool has fewer than four.
     unreserved: Semaphore,
     /// One permit fewer, for ordinary calls. So checkpoints get a connection however long reads
     /// wait.
@@ -307,9 +307,11 @@ impl Connections {
             .wait_timeout(Some(timeout))
             .build()
             .map_err(|error| Error::permanent("connections").with_source(error))?;
-        let unreserved = options.connections.saturating_sub(1).max(2);
-        let ordinary = Semaphore::new(unreserved - 1);
-        Ok(Self { pool, unreserved: Semaphore::new(unreserved), ordinary, timeout })
+        // A small pool reserves only one connection, so that one slow call does not stop all reads.
+        let reserved = if options.connections < 4 { 1 } else { 2 };
+        let ordinary = options.connections.saturating_sub(reserved).max(1);
+        let unreserved = Semaphore::new(ordinary + 1);
+        Ok(Self { pool, unreserved, ordinary: Semaphore::new(ordinary), timeout })
     }
 
     /// Returns the server's address, for messages.

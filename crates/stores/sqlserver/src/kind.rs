@@ -126,7 +126,8 @@ impl SourceAdapter for SqlServerKind {
     }
 
     fn list_member_defaults(&self) -> &'static [(&'static str, i64)] {
-        &[("connections", 2)]
+        // A read can wait for an open transaction, so other partitions need a second connection.
+        &[("connections", 3)]
     }
 
     async fn open(&self, opening: Opening<'_>) -> Result<OpenSource> {

@@ -11,7 +11,7 @@ use crate::support::{Fixture, TTL, consumer, event, group, p, relay_id, renew, w
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leases_and_checkpoints_go_on_while_reads_wait_for_a_lock() {
-    for (connections, for_reads) in [(2, 1), (3, 1), (8, 6)] {
+    for (connections, for_reads) in [(2, 1), (3, 2), (4, 2), (8, 6)] {
         // No read ends by itself before the test's deadline.
         let fixture = Fixture::with(Version::V15, |config| {
             let config = config.partitions(1).connections(connections);

@@ -306,7 +306,7 @@ async fn busy_connections_are_reported_with_the_setting_to_raise() {
 #[tokio::test]
 async fn leases_and_checkpoints_go_on_while_reads_wait_for_a_writer() {
     let is_read = |request: &Request| request.sql().contains("[read_feed:outbox]");
-    for (connections, for_reads) in [(2, 1), (3, 1), (8, 6)] {
+    for (connections, for_reads) in [(2, 1), (3, 2), (4, 2), (8, 6)] {
         let mock = Mock::start(move |request| {
             let one = || ResultSet::numbers(&[1]);
             let relays = || ResultSet::new(&[("relay", Type::NVarChar(255))]);
