@@ -85,6 +85,18 @@ pub trait Feed: Send + Sync {
         limit: BatchLimit,
     ) -> Result<FeedPage>;
 
+    /// Reads the oldest page that is left, for a reader who keeps its own position. Only a feed in
+    /// which events expire, or which caches pages, needs to know that such a reader begins now.
+    async fn read_oldest(&self, partition: &PartitionId, limit: BatchLimit) -> Result<FeedPage> {
+        self.read(partition, &Position::START, limit).await
+    }
+
+    /// Returns whether a reader at `position` has certainly passed every event that a reader at
+    /// `other` has. A feed whose positions have no order must override this method.
+    fn is_at_or_after(&self, position: &Position, other: &Position) -> bool {
+        position.as_bytes() >= other.as_bytes()
+    }
+
     /// Returns whether retention has deleted an event after a position that [`read`](Self::read)
     /// accepts all the same. A reader without a checkpoint calls this after each read. Only a feed
     /// that needs a further request to find out leaves this check out of `read`.

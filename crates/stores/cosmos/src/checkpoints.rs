@@ -2,7 +2,8 @@
 //!
 //! Invariant: a checkpoint is written in the same batch that checks its lease, and it never moves
 //! back. Positions in one partition are compared by the number of events read up to them
-//! (`FeedPosition::ordinal`).
+//! (`FeedPosition::ordinal`). A reader of the HTTP feed that starts again counts anew, so a lower
+//! number is accepted if the position is later all the same.
 
 pub(crate) mod document;
 pub(crate) mod progress;
@@ -24,6 +25,10 @@ use crate::control::{MAX_BATCH_OPERATIONS, Versioned, Write, WriteOutcome};
 use crate::feed::expiry::POSSIBLE_LOSS;
 use crate::feed::position::FeedPosition;
 use crate::leases::{TRIES, contention_error};
+
+fn is_moved_back(from: &FeedPosition, to: &FeedPosition) -> bool {
+    from.ordinal() > to.ordinal() && !to.is_at_or_after(from)
+}
 
 impl CosmosStore {
     /// Stores and returns the successors of a consumer's partition, before any dead letter moves to
@@ -109,7 +114,7 @@ impl Checkpoints for CosmosStore {
                 // This call repeats a write whose response was lost, so don't add to `published`
                 // and `filtered` again.
                 Some(current) if current == to => {}
-                Some(current) if FeedPosition::read(current)?.ordinal() > target.ordinal() => {
+                Some(current) if is_moved_back(&FeedPosition::read(current)?, &target) => {
                     return Err(moved_back_error(consumer.as_str(), lease.partition(), to));
                 }
                 _ => {

@@ -27,8 +27,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures_util::StreamExt;
 use postrider_core::store::to_i64;
 use postrider_core::{
-    BatchLimit, ConsumerName, Error, Feed, FeedPage, LaterEvents, ListedPartition, PartitionId,
-    Position, Result, Successor, Timestamp,
+    BatchLimit, ConsumerName, Entry, Error, Feed, FeedPage, LaterEvents, ListedPartition,
+    PartitionId, Position, Result, Successor, Timestamp,
 };
 use serde_json::Value;
 
@@ -418,6 +418,30 @@ impl Feed for CosmosStore {
         self.read_until_events(partition, after, limit).await
     }
 
+    async fn read_oldest(&self, partition: &PartitionId, limit: BatchLimit) -> Result<FeedPage> {
+        // A cached page may have events that another process has deleted. A reader who began with
+        // those would be turned away at its next request.
+        self.inner.pages.forget(partition);
+        let began = self.estimate_now_cheaply().await?.as_millis() / 1_000;
+        let mut page = self.read_until_events(partition, &Position::START, limit).await?;
+        let of_entries = page.entries.iter_mut().map(|entry| match entry {
+            Entry::Record(record) => &mut record.position,
+            Entry::Malformed(malformed) => &mut malformed.position,
+        });
+        for position in of_entries.chain([&mut page.position]) {
+            if let FeedPosition::At(mut at) = FeedPosition::read(position)? {
+                at.began = began;
+                *position = at.write()?;
+            }
+        }
+        Ok(page)
+    }
+
+    fn is_at_or_after(&self, position: &Position, other: &Position) -> bool {
+        let both = FeedPosition::read(position).ok().zip(FeedPosition::read(other).ok());
+        both.is_some_and(|(position, other)| position.is_at_or_after(&other))
+    }
+
     async fn has_pruned_after(&self, partition: &PartitionId, after: &Position) -> Result<bool> {
         let from = self.parse_position(after)?;
         let Some(at) = from.as_begun() else { return Ok(false) };
@@ -428,7 +452,8 @@ impl Feed for CosmosStore {
         let (Ok(from), Ok(to)) = (FeedPosition::read(after), FeedPosition::read(reached)) else {
             return false;
         };
-        from.as_begun().is_some() && to.overdue() > from.overdue()
+        let is_new = to.as_token().is_some_and(|at| at.began > 0);
+        from.as_begun().is_some() && !is_new && to.overdue() > from.overdue()
     }
 
     /// A page without events is the head only if its position has not moved. A position that has

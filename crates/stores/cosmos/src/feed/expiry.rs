@@ -103,7 +103,7 @@ impl CosmosStore {
 
     /// Returns whether an event from this second may have expired before `now`, which can be one
     /// step behind the database's time.
-    fn has_outlived_events(
+    pub(crate) fn has_outlived_events(
         &self,
         seconds: u64,
         now: Timestamp,

@@ -13,6 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
 use crate::control::hash_parts;
+use crate::feed::count_token_parts;
 
 /// The format version. A position with another version is refused.
 const VERSION: u8 = 1;
@@ -57,6 +58,10 @@ pub(crate) struct TokenPosition {
     /// release drops this field, `scanned` and `ttl`, so no event's delivery may depend on them.
     #[serde(rename = "x", default, skip_serializing_if = "is_zero")]
     pub(crate) overdue: u64,
+    /// When a reader without a checkpoint began at the oldest event, in seconds; 0 once that is as
+    /// long ago as events live. Until then, only events from before its start can have expired.
+    #[serde(rename = "b", default, skip_serializing_if = "is_zero")]
+    pub(crate) began: u64,
     /// If the consumer started at a time: events written before this second are skipped.
     #[serde(rename = "f", default, skip_serializing_if = "is_zero")]
     pub(crate) since: u64,
@@ -275,6 +280,16 @@ impl FeedPosition {
         self.as_token().filter(|at| !at.wants_oldest)
     }
 
+    /// Returns whether this position has certainly passed every event that `other` has. The two may
+    /// come from readers that began at different events, so their `ordinal` says nothing.
+    pub(crate) fn is_at_or_after(&self, other: &Self) -> bool {
+        let (Self::At(own), Self::At(other)) = (self, other) else { return *other == Self::Start };
+        // The parts of a merged range are read in turns, so their times have no order.
+        let is_later = own.find_unread_since() > other.find_unread_since()
+            && [own, other].iter().all(|at| count_token_parts(&at.token) == 1);
+        own == other || is_later || (own.token == other.token && other.count_read() == 0)
+    }
+
     pub(crate) fn overdue(&self) -> u64 {
         self.as_token().map_or(0, |at| at.overdue)
     }
@@ -324,6 +339,22 @@ mod tests {
         let position = at().write().expect("short enough");
         assert_eq!(FeedPosition::read(&position).expect("own bytes"), FeedPosition::At(at()));
         assert_eq!(FeedPosition::read(&Position::START).expect("own bytes"), FeedPosition::Start);
+    }
+
+    #[test]
+    fn positions_are_ordered_by_time_or_by_their_token_and_otherwise_not_at_all() {
+        let make = |token: &str, seconds, ordinal| {
+            let at = TokenPosition::from_token("rid", token.to_owned());
+            FeedPosition::At(TokenPosition { ordinal, seconds, ..at })
+        };
+        let compare = |one: &FeedPosition, other: &FeedPosition| {
+            [one.is_at_or_after(other), other.is_at_or_after(one)]
+        };
+        assert_eq!(compare(&make("b", 9, 1), &make("a", 8, 50)), [true, false]);
+        assert_eq!(compare(&make("b", 9, 1), &make("a", 9, 50)), [false, false]);
+        assert_eq!(compare(&make("a", 9, 1), &make("a", 9, 50)), [true, true]);
+        assert_eq!(compare(&FeedPosition::At(at()), &make("c1.x", 9, 0)), [true, false]);
+        assert_eq!(compare(&make("a", 9, 1), &FeedPosition::Start), [true, false]);
     }
 
     #[test]

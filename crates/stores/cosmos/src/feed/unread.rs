@@ -43,6 +43,9 @@ impl CosmosStore {
             // Each later outage begins at a later second, also within this page.
             next.overdue = next.overdue.max(next.find_unread_since().saturating_add(1));
         }
+        if self.has_outlived_events(next.began, page.read_at, Some(&next)) {
+            next.began = 0;
+        }
         let mut entries = Vec::new();
         let mut changes = Vec::new();
         let mut bytes = 0;
