@@ -108,9 +108,10 @@ groups:
             it prints. Check the result with
             [`postrider verify`](docs/operations/monitoring.md#look-for-missing-events).
       - alert: PostriderLagHigh
+        # A reader of the feed may poll rarely.
         # The last part keeps one member's pause from hiding another member's lag.
         expr: >-
-          max by (job, route, sink) (postrider_lag_seconds
+          max by (job, route, sink) (postrider_lag_seconds{sink!~"feed:.*"}
           unless on (job, route, sink, partition) postrider_paused > 0) > 300
           unless max by (job, route, sink) (postrider_rate_limited) > 0
           or max by (job, sink) (postrider_fleet_unplanned_lag_seconds) > 300

@@ -11,7 +11,7 @@ use postrider_host::config::{Config, Requirement};
 use postrider_host::control::Operator;
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::open;
-use postrider_host::partitions::read_standing;
+use postrider_host::partitions::{read_rows, read_standing};
 use postrider_host::rename::Rename;
 use serde_json::{Value as Json, json};
 
@@ -193,7 +193,7 @@ async fn remove(config: &Config, name: &ConsumerName, mode: Mode) -> Result<Outc
     let checkpoints = &opened.store.checkpoints;
     let is_found = match mode {
         Mode::DryRun => {
-            let rows = checkpoints.progress().await.source_context("read checkpoints")?;
+            let rows = read_rows(&opened).await.source_context("read checkpoints")?;
             rows.iter().any(|row| row.consumer == *name)
         }
         Mode::Apply => {

@@ -10,7 +10,7 @@ use postrider_core::SchemaOnOpen;
 use postrider_host::config::Config;
 use postrider_host::control::Operator;
 use postrider_host::error::{SourceContext, Usage};
-use postrider_host::{first_checkpoints, open_unchecked, owner};
+use postrider_host::{first_checkpoints, open_unchecked, owner, serve};
 
 use super::table_plan::refuse_kind;
 use crate::args::InitArgs;
@@ -85,6 +85,7 @@ async fn migrate_as_configured(config: &Config, args: &InitArgs) -> Result<OpenS
         log.repair_copy().await.source_context("repair the copy")?;
     }
     first_checkpoints::write(&opened, config).await.source_context("mark the sinks' start")?;
+    serve::register(config, &opened).await?;
     Ok(opened)
 }
 

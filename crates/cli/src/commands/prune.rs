@@ -1,15 +1,16 @@
 //! `prune`: delete events that every consumer has passed.
 //!
 //! Invariant: nothing beyond the slowest consumer's checkpoint is deleted. The store enforces this.
-//! Nothing is deleted while a configured sink has never run.
+//! Nothing is deleted while a configured sink or reader has no checkpoint.
 
 use anyhow::Result;
 use postrider_adapter::OpenSource;
-use postrider_core::{Pruned, RetentionPolicy, pluralise};
+use postrider_core::{ConsumerName, Pruned, RetentionPolicy, pluralise};
 use postrider_host::config::Config;
 use postrider_host::control::Operator;
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::open;
+use postrider_host::partitions::read_rows;
 use postrider_host::stand_in::StandIn;
 use postrider_settings::units::format_duration;
 use serde_json::json;
@@ -88,23 +89,29 @@ async fn prune(
     output: Output,
 ) -> Result<(Pruned, &'static str)> {
     let stand_in = StandIn::new(opened)?;
-    let rows = opened.store.checkpoints.progress().await.source_context("read checkpoints")?;
+    let rows = read_rows(opened).await.source_context("read checkpoints")?;
     let has_consumer = rows.iter().any(|row| row.consumer != stand_in.name);
-    let has_run = |name| rows.iter().any(|row| &row.consumer == name);
+    let has_run = |name: &ConsumerName| rows.iter().any(|row| &row.consumer == name);
     // The store knows a sink only by its checkpoints, so it would not wait for a new one.
     if has_consumer && !config.sinks.iter().all(|sink| has_run(&sink.options.name)) {
         let reason = " and processed by every consumer; a sink has not run yet, so all events are \
             kept for it";
         return Ok((Pruned::default(), reason));
     }
+    if !config.list_readers().iter().all(has_run) {
+        let reason = " and processed by every consumer; a reader of [serve] has no checkpoint yet, \
+            so all events are kept for it";
+        return Ok((Pruned::default(), reason));
+    }
     let pruned = run_batches(opened, policy, output).await?;
+    let holding = opened.store.retention.find_holding_letter().await;
+    if holding.source_context("read dead letters")?.is_some() {
+        return Ok((pruned, "; a dead letter holds retention, and postrider status names it"));
+    }
     if has_consumer {
         return Ok((pruned, " and processed by every consumer"));
     }
-    let is_only_served = config.serve.as_ref().is_some_and(|serve| {
-        config.sinks.is_empty() && !serve.feed.readers.iter().any(|reader| reader.keep_cursor)
-    });
-    if !is_only_served {
+    if config.serve.is_none() || !config.sinks.is_empty() {
         let reason = " and processed by every consumer; there is no consumer yet, so all events \
             are kept for the first one";
         return Ok((pruned, reason));
@@ -123,7 +130,7 @@ async fn prune(
     if !policy.dry_run {
         by_age.events += pruned.events;
     }
-    Ok((by_age, "; readers that keep their own cursors are not waited for"))
+    Ok((by_age, "; readers without a checkpoint are not waited for"))
 }
 
 async fn run_batches(

@@ -15,6 +15,7 @@ use postrider_core::{
 use postrider_host::config::Config;
 use postrider_host::control::Operator;
 use postrider_host::error::SourceContext;
+use postrider_host::partitions::read_rows;
 use postrider_host::{open, owner};
 use serde_json::{Value as Json, json};
 
@@ -141,7 +142,7 @@ async fn check_losses(config: &Config, is_forced: bool) -> Result<Vec<String>> {
         let names: Vec<&str> = relays.iter().map(RelayId::as_str).collect();
         bail!("relays are running: {}; stop them first", names.join(", "));
     }
-    let progress = opened.store.checkpoints.progress().await.source_context("read progress")?;
+    let progress = read_rows(&opened).await.source_context("read progress")?;
     let mut consumers: BTreeSet<_> = progress.iter().map(|one| one.consumer.clone()).collect();
     consumers.extend(config.sinks.iter().map(|sink| sink.options.name.clone()));
     if consumers.is_empty() {

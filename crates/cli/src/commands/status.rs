@@ -1,7 +1,7 @@
 //! `status`: the state of partitions, relays and consumers.
 //!
-//! Invariant: the command changes nothing. A consumer's counts add up to the number of events that
-//! were appended since the consumer started.
+//! Invariant: the command changes nothing. A sink's counts add up to the number of events that were
+//! appended since the sink started.
 
 mod text;
 
@@ -12,13 +12,14 @@ use std::time::Duration;
 use anyhow::Result;
 use postrider_adapter::text::format_time;
 use postrider_adapter::{Advice, LogMirror, LogStatus, OpenSource};
-use postrider_core::{ConsumerProgress, GroupName, PartitionId};
+use postrider_core::{ConsumerName, ConsumerProgress, GroupName, PartitionId};
 use postrider_host::config::{Config, Deployment, Requirement};
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::health::{describe_discards, describe_fresh_conflict, read_warnings};
 use postrider_host::open;
 use postrider_host::partitions::list_open;
 use postrider_host::progress::{Progress, describe_idle_filters};
+use postrider_host::serve::ReaderConfig;
 use serde_json::{Value as Json, json};
 use tokio::time::{Instant, sleep};
 
@@ -82,6 +83,7 @@ async fn read_status(
     advice.weaker.extend(config.list_weak_settings());
     let Progress { consumers, filtered, .. } = &snapshot.progress;
     advice.weaker.extend(describe_idle_filters(consumers, filtered));
+    advice.weaker.extend(snapshot.progress.describe_foreign_readers(config));
     advice.weaker.extend(describe_discards(&opened, &snapshot.progress.group).await);
     advice.weaker.extend(describe_fresh_conflict(&opened, &snapshot.progress).await);
     advice.attention = [warnings, advice.attention].concat();
@@ -157,6 +159,11 @@ impl StatusSnapshot {
         Ok(Self { heads, log, mirrors, progress, own, is_counted: opened.tables.is_none() })
     }
 
+    /// Returns whether all of a consumer's events are counted. A reader has only pending ones.
+    fn has_totals(&self, name: &ConsumerName) -> bool {
+        self.is_counted && !ReaderConfig::is_consumer(name)
+    }
+
     fn to_json(&self, opened: &OpenSource) -> Json {
         let partitions = self.heads.iter().map(|Head { partition, position, is_closed, .. }| {
             let lease =
@@ -186,7 +193,7 @@ impl StatusSnapshot {
                 "dropped": total.dropped,
                 "pending": self.is_counted.then_some(total.pending),
                 "pendingWithSuccessors": self.is_counted.then_some(whole.pending),
-                "appended": self.is_counted.then(|| total.appended()),
+                "appended": self.has_totals(name).then(|| total.appended()),
                 "lagSeconds": whole.find_lag(self.progress.now)
                     .filter(|_| self.is_counted)
                     .map(|lag| lag.as_secs_f64()),

@@ -18,6 +18,7 @@ use postrider_host::config::{Config, Requirement};
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::open;
 use postrider_host::partitions::{list_open, read_standing};
+use postrider_host::serve::ReaderConfig;
 use serde_json::{Value as Json, json};
 
 use super::action::{Action, Effect, FEED_TIMEOUT, Mode, Turn};
@@ -99,7 +100,7 @@ async fn count(
     to: Option<Ulid>,
     bar: &ProgressBar,
 ) -> Result<Counts> {
-    let mut progress = read_standing(opened).await.source_context("read the checkpoints")?.whole;
+    let mut progress = read_sinks(opened).await?;
     let mut filtered = count_filtered(opened).await?;
     let consumer = ConsumerName::new("postrider-verify")?;
     let first = opened.feed.partitions(&consumer).await.source_context("list partitions")?;
@@ -124,7 +125,7 @@ async fn count(
         // case rows are added or deleted meanwhile.
         let before = count_table(opened, range).await?.ok_or_else(|| Usage(UNSUPPORTED.into()))?;
         bar.set_position(before);
-        progress = read_standing(opened).await.source_context("read the checkpoints")?.whole;
+        progress = read_sinks(opened).await?;
         filtered = count_filtered(opened).await?;
         let rows = count_table(opened, range).await?.unwrap_or(before).min(before);
         counts.table = Some(rows);
@@ -156,6 +157,13 @@ async fn count(
         counts.later = later.count_later().await.ok().map(|counted| counted.waiting);
     }
     Ok(counts)
+}
+
+/// Reads the checkpoints, except those of the feed's readers, which count no events.
+async fn read_sinks(opened: &OpenSource) -> Result<Vec<ConsumerProgress>> {
+    let mut rows = read_standing(opened).await.source_context("read the checkpoints")?.whole;
+    rows.retain(|row| !ReaderConfig::is_consumer(&row.consumer));
+    Ok(rows)
 }
 
 /// Counts each consumer's filtered events. Call it after reading the checkpoints, because an older

@@ -3,11 +3,13 @@
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::harness::{Home, eventually, parse_address, send_http};
+use crate::harness::{Home, eventually, parse_address, send_http, send_http_with};
 
 const SINK: &str = "[[sink]]\nkind = 'jsonl'\npath = 'events.jsonl'\nfrom = 'oldest'\n";
-const READER: &str = "[serve]\nlisten = '127.0.0.1:0'\n[[serve.reader]]\nname = 'billing'\n\
-    token = '0123456789abcdef0123456789abcdef'\n";
+const OPEN: &str = "[serve]\nlisten = '127.0.0.1:0'\nopen = true\n";
+const TOKEN: &str = "0123456789abcdef0123456789abcdef";
+const READER: &str = "[serve]\nlisten = '127.0.0.1:0'\nheartbeat_interval = '100ms'\n\
+    [[serve.reader]]\nname = 'billing'\ntoken = '0123456789abcdef0123456789abcdef'\n";
 
 #[cfg(feature = "postgres")]
 const FEED: &str = "kind = 'postgres-feed'\npartitions = 2";
@@ -154,9 +156,9 @@ fn check_pruning_without_consumers(outbox: &Outbox, kept: usize) {
     outbox.append(&["a", "b", "c"]);
     let text = outbox.home.postrider(&["prune", "--keep", "0s"]).expect(0).out;
     assert!(text.contains("no consumer"), "{text}");
-    outbox.configure(&format!("{READER}{SINK}"));
+    outbox.configure(&format!("{OPEN}{SINK}"));
     assert_eq!(outbox.prune(&["--keep", "0s"]), 3, "the sink has not run yet");
-    outbox.configure(READER);
+    outbox.configure(OPEN);
     assert_eq!(outbox.prune(&["--keep", "1h"]), 3);
     let dry_run = outbox.run(&["prune", "--keep", "0s", "--dry-run"]);
     assert_eq!(dry_run["events"], 3 - kept);
@@ -173,17 +175,17 @@ fn check_pruning_beside_consumers(outbox: &Outbox, kept: usize) {
     assert_eq!(outbox.prune(&["--keep", "0s"]), kept, "across a raise");
 
     outbox.append(&["a", "b", "c"]);
-    outbox.configure(&format!("{READER}keep_cursor = true\n"));
+    outbox.configure(READER);
     assert_eq!(outbox.prune(&["--keep", "0s"]), kept + 3, "the reader is not registered yet");
     home.start(&["serve"]).wait_for_line("feed at");
-    outbox.configure(READER);
+    outbox.configure(OPEN);
     assert_eq!(outbox.prune(&["--keep", "0s"]), kept + 3, "another server keeps a cursor");
     home.postrider(&["consumers", "remove", "feed:billing", "--yes"]).expect(0);
 
     outbox.configure(SINK);
     outbox.deliver(kept as u64 + 3);
     outbox.append(&["a", "b", "c"]);
-    outbox.configure(READER);
+    outbox.configure(OPEN);
     assert_eq!(outbox.prune(&["--keep", "0s"]), 3, "another relay's sink has not read them");
 }
 
@@ -203,4 +205,84 @@ fn an_outbox_that_is_only_served_is_pruned_on_postgres() {
     check_pruning_without_consumers(&outbox, 0);
     check_pruning_beside_consumers(&outbox, 0);
     check_pruning_without_consumers(&Outbox::on_postgres("kind = 'postgres-wal'"), 0);
+}
+
+fn find_reader(outbox: &Outbox) -> Value {
+    let status = outbox.run(&["status"]);
+    let mut consumers = status["consumers"].as_array().expect("a list").iter();
+    consumers.find(|one| one["consumer"] == "feed:billing").cloned().unwrap_or_default()
+}
+
+/// The relay and the server are separate processes, and only the server's file has the reader.
+fn check_waiting_for_a_reader(outbox: &Outbox, kept: usize) {
+    let home = &outbox.home;
+    outbox.configure(READER);
+    outbox.run(&["init"]);
+    outbox.append(&["a", "b", "c"]);
+    outbox.configure(SINK);
+    home.postrider(&["run", "--once"]).expect(0);
+    assert_eq!(outbox.prune(&["--keep", "0s"]), 3, "the reader has never come");
+    let reader = find_reader(outbox);
+    assert!(reader["pending"] == 3 && reader["lagSeconds"].is_number(), "{reader}");
+    let status = home.postrider(&["status"]).expect(0).out;
+    assert!(status.contains("retention waits for reader") && !status.contains("is not a"));
+
+    outbox.configure(READER);
+    let server = home.start(&["serve"]);
+    let address = parse_address(&server.wait_for_line("feed at"));
+    let read = |cursor: &str| -> Vec<Value> {
+        let request = format!("GET /feed/cloudevents?lastEventId={cursor}");
+        let headers = format!("host: {address}\r\nauthorization: Bearer {TOKEN}");
+        serde_json::from_str(&send_http_with(address, &request, &headers, "").1).expect("a batch")
+    };
+    assert!(read(read("_first")[2]["id"].as_str().expect("a cursor")).is_empty());
+    eventually("the cursor is saved", || (find_reader(outbox)["pending"] == 0).then_some(()));
+    outbox.configure(&format!("{READER}{SINK}"));
+    home.postrider(&["verify"]).expect(0);
+    // A sink of the log has passed only the ticks that were there when it ran.
+    home.postrider(&["run", "--once"]).expect(0);
+    assert_eq!(outbox.prune(&["--keep", "0s"]), kept);
+
+    outbox.configure(OPEN);
+    let status = home.postrider(&["status", "--check"]).expect(1).out;
+    assert!(status.contains("is not a reader in"), "{status}");
+    eventually("the server has released its lease", || {
+        let removal = home.postrider(&["consumers", "remove", "feed:billing", "--yes"]);
+        (removal.code == Some(0)).then_some(())
+    });
+    assert_eq!(find_reader(outbox), Value::Null);
+}
+
+#[test]
+fn retention_waits_for_a_named_reader_on_sqlite() {
+    check_waiting_for_a_reader(&Outbox::on_sqlite(), 1);
+}
+
+#[cfg(feature = "postgres")]
+#[test]
+#[ignore = "needs: postgres"]
+fn retention_waits_for_a_named_reader_on_postgres() {
+    for keys in [FEED, "kind = 'postgres-wal'"] {
+        check_waiting_for_a_reader(&Outbox::on_postgres(keys), 0);
+    }
+}
+
+#[test]
+fn a_single_run_keeps_events_for_a_reader_who_is_late_only_after_the_retention_time() {
+    let outbox = Outbox::on_sqlite();
+    outbox.append(&["a", "b", "c"]);
+    outbox.configure(&format!("{READER}{SINK}"));
+    outbox.home.postrider(&["run", "--once"]).expect(0);
+    let database = outbox.home.path("app.db");
+    let database = postrider_store_sqlite::rusqlite::Connection::open(database).expect("opened");
+    let pass_four_days = "UPDATE postrider_outbox SET at_ms = at_ms - 4 * 86400000;
+        UPDATE postrider_checkpoint SET updated_ms = updated_ms - 4 * 86400000;
+        DELETE FROM postrider_checkpoint WHERE consumer = 'jsonl'";
+    outbox.configure(READER);
+    database.execute_batch(pass_four_days).expect("changed");
+    assert_eq!(find_reader(&outbox)["pending"], 3);
+    outbox.home.postrider(&["status", "--check"]).expect(0);
+    database.execute_batch(pass_four_days).expect("changed");
+    let status = outbox.home.postrider(&["status", "--check"]).expect(1).out;
+    assert!(status.contains("has left events unacknowledged for over 7d"), "{status}");
 }

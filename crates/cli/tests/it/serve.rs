@@ -91,7 +91,7 @@ fn the_clients_of_pypi_read_every_event_in_order_across_a_raise() {
 /// although the events that its filter hid were pruned meanwhile.
 fn run_guide(program: &str, file: &str, build: Option<&str>, line: &str) {
     let home = Home::with_outbox();
-    configure(&home, "key_prefixes = 'key-'\n");
+    configure(&home, "key_prefixes = 'key-'\nkeep_cursor = false\n");
     let config = home.read_lines("postrider.toml");
     let config = config.replace("[serve]\n", "[serve]\nheartbeat_interval = '1s'\n");
     home.write("postrider.toml", config);
@@ -196,7 +196,7 @@ fn the_guides_reader_in_the_shell_continues_where_it_stopped() {
 #[test]
 fn a_relay_serves_beside_its_sinks_and_knows_the_kept_cursor() {
     let home = Home::with_outbox();
-    configure(&home, "keep_cursor = true\n[[sink]]\nkind = 'jsonl'\npath = 'out.jsonl'\n");
+    configure(&home, "[[sink]]\nkind = 'jsonl'\npath = 'out.jsonl'\n");
     let (relay, address) = start(&home, "run");
     append(&home, 0..3);
     eventually("the sink has all", || {
@@ -294,9 +294,7 @@ fn a_configuration_that_would_expose_or_lose_events_is_refused_at_its_line() {
         (format!("{reader}{}", reader.replace("'a'", "'b'")), ["serve.reader[1].token", "same"]),
         ("[serve.reader]".to_owned(), ["serve.reader", "[[serve.reader]]"]),
         (
-            format!(
-                "{reader}keep_cursor = true\n[[sink]]\nkind = 'jsonl'\npath = 'a'\nname = 'feed:a'"
-            ),
+            format!("{reader}[[sink]]\nkind = 'jsonl'\npath = 'a'\nname = 'feed:a'"),
             ["sink[0].name", "rename the reader"],
         ),
     ] {
@@ -316,10 +314,8 @@ fn a_sink_may_be_named_like_a_reader_unless_one_keeps_its_cursor_under_that_name
     let home = Home::with_outbox();
     let sink = |name| format!("[[sink]]\nkind = 'jsonl'\npath = 'a'\nname = '{name}'\n");
     let head = "[source]\nkind = 'sqlite'\nurl = 'app.db'\n[admin]\nlisten = 'off'\n";
-    let serve = format!(
-        "[serve]\nlisten = '127.0.0.1:0'\n[[serve.reader]]\nname = 'a'\nkeep_cursor = true\n\
-         token = '{TOKEN}'\n"
-    );
+    let reader = format!("[[serve.reader]]\nname = 'a'\ntoken = '{TOKEN}'\n");
+    let serve = format!("[serve]\nlisten = '127.0.0.1:0'\n{reader}");
     home.write("postrider.toml", format!("{head}{}{serve}", sink("feed:b")));
     let relay = home.start(&["run"]);
     relay.wait_for_line("relay_started");

@@ -62,7 +62,7 @@ impl FeedClient {
         self.read(Some(Box::new(cursors)), handler, stop).await
     }
 
-    /// Works like [`Self::run`], but Postrider's server keeps the cursors (`keep_cursor = true`).
+    /// Works like [`Self::run`], but Postrider's server keeps the cursors of a named reader.
     ///
     /// # Errors
     /// As [`Self::run`].

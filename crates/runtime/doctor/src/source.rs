@@ -72,7 +72,7 @@ pub(crate) async fn examine_source(
     let setups = run_bounded(async { Ok(progress.read_setups(&opened, config).await) }).await;
     let warnings = progress.find_warnings(config, &failing, &setups.unwrap_or_default());
     checklist.record_notices(codes::SOURCE_HEALTH, &warnings);
-    if progress.consumers.is_empty() {
+    if !progress.has_sink(config) {
         let remedy = "start postrider run; no relay has run here yet";
         checklist.downgrade_to_note(codes::RELAYS_RUNNING, remedy);
     }

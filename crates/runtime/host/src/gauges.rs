@@ -40,7 +40,6 @@
 //!   and that are not captured; `unpublished` or `unsupported`
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use postrider_adapter::{Log, LogConsumer, RowCounter, rank_state};
@@ -84,8 +83,8 @@ pub(crate) async fn watch_progress(
         if let Some(rows) = &relay.opened.rows {
             unaccounted = record_unaccounted(&relay, &**rows, unaccounted).await;
         }
-        let rows = Arc::clone(&relay.progress.borrow().rows);
-        if !rows.is_empty() && rows.iter().all(|row| row.pending == 0) {
+        let known = relay.progress.borrow().clone();
+        if !known.rows.is_empty() && known.list_sink_rows().all(|row| row.pending == 0) {
             stop.run_until_cancelled(tokio::time::sleep(2 * idle_poll)).await;
         }
     }

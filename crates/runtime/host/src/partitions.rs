@@ -9,6 +9,7 @@ use postrider_core::{
     BatchLimit, ConsumerName, ConsumerProgress, Entry, Feed, PartitionId, PartitionState, Position,
     Result, Timestamp,
 };
+use postrider_serve::ReaderConfig;
 use tokio::time::Instant;
 
 const PAGE: BatchLimit = BatchLimit { records: 1024, bytes: 4 * 1024 * 1024 };
@@ -39,12 +40,31 @@ pub struct Standing {
     pub whole: Vec<ConsumerProgress>,
 }
 
+/// Reads the progress of the feed's readers, if the source's own checkpoints leave them out. Those
+/// of a log do, because the readers read the table.
+pub(crate) async fn read_table_readers(opened: &OpenSource) -> Result<Vec<ConsumerProgress>> {
+    let Some(store) = opened.log.as_ref().and_then(|log| log.table_store()) else {
+        return Ok(Vec::new());
+    };
+    let mut rows = store.checkpoints.progress().await?;
+    rows.retain(|row| ReaderConfig::is_consumer(&row.consumer));
+    Ok(rows)
+}
+
+/// Reads a row for each consumer and partition.
+///
+/// # Errors
+/// When the database fails.
+pub async fn read_rows(opened: &OpenSource) -> Result<Vec<ConsumerProgress>> {
+    Ok([opened.store.checkpoints.progress().await?, read_table_readers(opened).await?].concat())
+}
+
 /// Reads the progress of all consumers.
 ///
 /// # Errors
 /// When the database fails.
 pub async fn read_standing(opened: &OpenSource) -> Result<Standing> {
-    let own = opened.store.checkpoints.progress().await?;
+    let own = read_rows(opened).await?;
     let mut whole = own.clone();
     add_successors(opened, &mut whole, COUNT_TIMEOUT).await?;
     Ok(Standing { own, whole })
@@ -62,7 +82,7 @@ pub(crate) async fn add_successors(
     timeout: Duration,
 ) -> Result<()> {
     let is_unfinished = |row: &ConsumerProgress| !row.ended && row.partition.to_numbers().is_some();
-    if opened.log.is_some() || !rows.iter().any(is_unfinished) {
+    if !rows.iter().any(is_unfinished) {
         return Ok(());
     }
     let listed = opened.feed.list_partitions().await?;

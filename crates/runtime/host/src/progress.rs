@@ -28,6 +28,10 @@ const STALE_AFTER: Duration = Duration::from_secs(60);
 /// pending events from being pruned for ever.
 const DEAD_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// A reader of the feed may be this far behind, however short `retention` is. A stream lasts an
+/// hour, and its reader acknowledges only when it connects again.
+const READER_BEHIND_AFTER: Duration = Duration::from_secs(2 * 60 * 60);
+
 const STALL_REMEDY: &str = codes::CONSUMER_STALLED.remedy;
 
 /// A filter that has left out this many events, and passed none, is probably mistyped.
@@ -87,13 +91,20 @@ pub fn sum_by_consumer(progress: &[ConsumerProgress]) -> BTreeMap<&ConsumerName,
 
 /// Describes a consumer that is not in the configuration. Its pending events are never pruned.
 pub(crate) fn describe_stray(
-    name: &ConsumerName,
+    consumer: &ConsumerName,
     totals: &BTreeMap<&ConsumerName, Total>,
     config: &Config,
 ) -> Notice {
-    let (code, harm) = config.source.adapter.describe_stray(totals[name].pending);
-    let (name, file) = (name.as_str(), config.file.display());
+    let (code, harm) = config.source.adapter.describe_stray(totals[consumer].pending);
+    let (name, file) = (consumer.as_str(), config.file.display());
     let selection = config.format_selection();
+    if config.is_reader(consumer) {
+        let problem = format!("consumer {name:?} is not a reader in {file}: {harm}");
+        return code.notice(problem).with_remedy(format!(
+            "if the reader is no longer used, remove it: postrider consumers remove \
+             {name:?}{selection}"
+        ));
+    }
     let has_new_sink = config.sinks.iter().any(|sink| !totals.contains_key(&sink.options.name));
     let rename = if has_new_sink && config.source.adapter.has_outbox() {
         format!("if it has a new name, run postrider consumers rename {name:?} NEW{selection}; ")
@@ -216,6 +227,11 @@ impl Progress {
         self.leases.iter().any(|lease| !lease.remaining.is_zero())
     }
 
+    /// Returns whether any consumer but the feed's readers has a checkpoint.
+    pub fn has_sink(&self, config: &Config) -> bool {
+        self.consumers.iter().any(|row| !config.is_reader(&row.consumer))
+    }
+
     /// Sums each consumer's partitions.
     pub fn sum_by_consumer(&self) -> BTreeMap<&ConsumerName, Total> {
         self.sum_rows(&self.consumers)
@@ -233,7 +249,7 @@ impl Progress {
     /// Reads what the live relays run, if that can explain or cause a warning. An error gives no
     /// setups, because the caller's other reads report a failing database.
     pub async fn read_setups(&self, opened: &OpenSource, config: &Config) -> Setups {
-        let has_strays = self.consumers.iter().any(|row| !config.has_consumer(&row.consumer));
+        let has_strays = self.consumers.iter().any(|row| config.is_stray(&row.consumer));
         if self.relays.is_empty() && !has_strays {
             return Setups::default();
         }
@@ -253,7 +269,8 @@ impl Progress {
         let mut warnings =
             Vec::from_iter(controls().filter_map(|it| describe_pause(it, &selection)));
         warnings.extend(controls().filter_map(|it| self.describe_drain(it, &selection)));
-        let totals = self.sum_by_consumer();
+        let (readers, totals): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            self.sum_by_consumer().into_iter().partition(|(name, _)| config.is_reader(name));
         let has_waiting = totals.iter().any(|(name, total)| self.is_waiting(name, total, config));
         let is_only_served = config.sinks.is_empty() && config.serve.is_some();
         let may_wait = has_waiting || totals.is_empty() || !config.source.adapter.has_outbox();
@@ -277,6 +294,10 @@ impl Progress {
         for (name, total) in totals.iter().filter(|(name, _)| !is_explained(name)) {
             let stale = self.describe_stale(name, total, config);
             warnings.extend(stale.or_else(|| self.describe_stall(name, config)));
+        }
+        for name in readers.keys() {
+            let stray = config.is_stray(name).then(|| describe_stray(name, &readers, config));
+            warnings.extend(stray.or_else(|| self.describe_late_reader(name, config)));
         }
         for sink in &config.sinks {
             if !totals.contains_key(&sink.options.name) && !is_renamed(&sink.options.name) {
@@ -348,6 +369,46 @@ impl Progress {
                 ))
                 .with_remedy(format!("{STALL_REMEDY}{dead}")),
         )
+    }
+
+    /// Describes a reader of the feed that keeps retention from deleting events. A reader may poll
+    /// as rarely as it likes until then.
+    fn describe_late_reader(&self, name: &ConsumerName, config: &Config) -> Option<Notice> {
+        let limit = config.relay.retention?.max(READER_BEHIND_AFTER);
+        let is_old = |time: Timestamp| self.now.since(time) > limit;
+        let is_late = |row: &ConsumerProgress| {
+            row.pending > 0
+                && is_old(row.checkpoint.updated_at)
+                && row.oldest_pending_at.is_none_or(is_old)
+        };
+        self.consumers.iter().any(|row| row.consumer == *name && is_late(row)).then(|| {
+            let (name, selection) = (name.as_str(), config.format_selection());
+            let problem = format!(
+                "reader {name:?} has left events unacknowledged for over {}, so they cannot be \
+                 pruned",
+                format_duration(limit)
+            );
+            codes::CONSUMER_STALLED.notice(problem).with_remedy(format!(
+                "start the reader; if it reads, restart the feed's servers, which still wait for a \
+                 filter or protocol that its token has used; if it is no longer used, run \
+                 postrider consumers remove {name:?}{selection}"
+            ))
+        })
+    }
+
+    /// Describes each reader that a file without `[serve]` cannot judge. Another file may serve it,
+    /// so the notices are advice and not warnings.
+    pub fn describe_foreign_readers(&self, config: &Config) -> Vec<Notice> {
+        let (file, selection) = (config.file.display(), config.format_selection());
+        let names = self.sum_by_consumer().into_keys();
+        let foreign = names.filter(|name| config.serve.is_none() && config.is_reader(name));
+        let describe = |name: &str| {
+            Notice::from(format!("retention waits for reader {name:?}, which is not in {file}"))
+                .with_remedy(format!(
+                    "if no other file has it, run postrider consumers remove {name:?}{selection}"
+                ))
+        };
+        foreign.map(|name| describe(name.as_str())).collect()
     }
 
     fn describe_overdue(&self) -> Option<Notice> {

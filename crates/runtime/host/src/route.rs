@@ -174,6 +174,7 @@ impl Route {
             return Err(anyhow::Error::msg(cause.unwrap_or_default()).context(NotReady(text)));
         };
         let opened = opened?;
+        serve::register(&config, &opened).await?;
         let relay = build_relay(&config, &opened, &sinks, &options)?;
         let running = RunningRelay::new(&relay, Arc::new(opened), config.route());
         let mut tasks = JoinSet::new();

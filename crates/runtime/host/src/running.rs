@@ -15,7 +15,7 @@ use postrider_relay::{Relay, RelayStatus, SystemClock};
 use tokio::sync::watch;
 
 use crate::health::reports::Report;
-use crate::partitions::add_successors;
+use crate::partitions::{add_successors, read_table_readers};
 use crate::progress::{Progress, count_later};
 use crate::reason::Reason;
 use crate::setups::Setups;
@@ -68,6 +68,17 @@ pub struct ProgressSnapshot {
     pub later: Option<LaterCounts>,
     /// The error of the latest read, if it failed. `rows` are then from an earlier read.
     pub error: Option<Notice>,
+}
+
+impl ProgressSnapshot {
+    /// Lists the rows without those of the feed's readers, which no relay works for.
+    pub fn list_sink_rows(&self) -> impl Iterator<Item = &ConsumerProgress> {
+        self.rows.iter().filter(|row| !postrider_serve::ReaderConfig::is_consumer(&row.consumer))
+    }
+
+    fn has_readers(&self) -> bool {
+        self.list_sink_rows().count() < self.rows.len()
+    }
 }
 
 impl RunningRelay {
@@ -131,6 +142,11 @@ impl RunningRelay {
 
     async fn read_rows(&self) -> Result<Vec<ConsumerProgress>> {
         let mut rows = self.opened.store.checkpoints.progress().await?;
+        // Beside a log, the feed's readers cost a query. It is repeated only if it has found any.
+        let known = self.progress.borrow().clone();
+        if known.at.is_none() || known.has_readers() {
+            rows.extend(read_table_readers(&self.opened).await?);
+        }
         // Only a backlog or a pause keeps a sink in a closed partition, so an idle relay skips the
         // extra queries.
         let has_controls = !self.status.watch_controls().borrow().is_empty();

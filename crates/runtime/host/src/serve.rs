@@ -10,17 +10,20 @@ use axum::Router;
 use axum::http::StatusCode;
 use futures_util::future::BoxFuture;
 use postrider_adapter::OpenSource;
+use postrider_core::RelayStore;
 use postrider_http::{Handshake, ServerOptions};
 use postrider_relay::SystemClock;
-use postrider_serve::FeedServer;
+pub use postrider_serve::ReaderConfig;
+use postrider_serve::{FeedServer, register_readers};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::ServeSettings;
+use crate::config::{Config, ServeSettings};
 use crate::tls::load_handshake;
 
 /// File descriptors that are left to databases, sinks and the admin listener.
 const RESERVED_FILES: u64 = 512;
+const REGISTER: &str = "store the checkpoints by which retention waits for the readers of [serve]";
 
 /// The bound listener of the feed.
 pub struct Listener {
@@ -63,16 +66,34 @@ fn make_room_for(connections: usize) -> usize {
     room.min(connections)
 }
 
+/// Returns the store with the checkpoints of the feed's readers. They read the outbox's table, even
+/// if the sinks read the log.
+pub(crate) fn find_store(opened: &OpenSource) -> RelayStore {
+    let of_table = opened.log.as_ref().and_then(|log| log.table_store());
+    of_table.unwrap_or_else(|| opened.store.clone())
+}
+
+/// Makes retention wait for the file's readers, without serving them.
+///
+/// # Errors
+/// When their first checkpoints cannot be written.
+pub async fn register(config: &Config, opened: &OpenSource) -> Result<()> {
+    let serving = config.serve.as_ref().filter(|_| config.source.adapter.has_outbox());
+    let Some(ServeSettings { feed, .. }) = serving else { return Ok(()) };
+    let store = find_store(opened);
+    register_readers(Arc::clone(&opened.feed), &store, &feed.readers).await.context(REGISTER)
+}
+
 /// Creates the server that offers the source's feed over HTTP.
 ///
 /// # Errors
-/// When the first checkpoints of a reader with `keep_cursor` cannot be written.
+/// When the first checkpoints of a reader cannot be written.
 pub async fn open(serving: &ServeSettings, opened: &OpenSource) -> Result<FeedServer> {
     let feed = Arc::clone(&opened.feed);
-    let store = opened.store.clone();
+    let store = find_store(opened);
     let config = serving.feed.clone();
     let server = FeedServer::open(feed, store, Arc::new(SystemClock), opened.poll, config);
-    server.await.context("register the readers of [serve]")
+    server.await.context(REGISTER)
 }
 
 impl Listener {

@@ -1,4 +1,4 @@
-//! A consumer that stands in for the readers of `[serve]` while `prune` runs.
+//! A consumer that stands in for the readers without a checkpoint while `prune` runs.
 //!
 //! Invariant: a store deletes only what all consumers have passed. So this temporary consumer
 //! causes no event to be deleted that another consumer needs, even if that consumer appears
@@ -21,7 +21,7 @@ const NAME: &str = "postrider-prune";
 const LEASE_TTL: Duration = Duration::from_secs(5);
 
 /// A temporary consumer that lets `prune` delete events. A store deletes nothing without a
-/// consumer, and readers that keep their own cursors do not count as consumers.
+/// consumer, and readers without a token do not count as consumers.
 pub struct StandIn {
     /// The name under which the temporary consumer's checkpoints are stored.
     pub name: ConsumerName,
@@ -32,8 +32,7 @@ pub struct StandIn {
 impl StandIn {
     /// Creates the temporary consumer, without a checkpoint.
     pub fn new(opened: &OpenSource) -> Result<Self> {
-        let of_table = opened.log.as_ref().and_then(|log| log.table_store());
-        let store = of_table.unwrap_or_else(|| opened.store.clone());
+        let store = crate::serve::find_store(opened);
         Ok(Self { name: ConsumerName::new(NAME)?, feed: Arc::clone(&opened.feed), store })
     }
 

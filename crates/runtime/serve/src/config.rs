@@ -28,7 +28,7 @@ pub struct ServeConfig {
     #[setting(default = "1024", range = 1..=1_000_000)]
     pub max_requests: u32,
     /// How long a response may be idle. After this time, a stream sends its cursor, and a long poll
-    /// ends.
+    /// ends. A reader's checkpoint is saved at most this often.
     #[setting(default = "15s", range = 100 * MS..=5 * MINUTE)]
     pub heartbeat_interval: Duration,
     /// The `source` attribute of the CloudEvents.
@@ -68,8 +68,9 @@ pub struct ReaderConfig {
     /// The key prefixes that this reader may see, separated by commas; by default all keys.
     #[setting(comma_separated)]
     pub key_prefixes: Option<Vec<String>>,
-    /// Stores this reader's cursors on the server, as the consumer `feed:NAME`. Retention then
-    /// keeps the events that this reader has not acknowledged.
+    /// Stores how far this reader has come, as the consumer `feed:NAME`, so that retention waits
+    /// for it. Turn it off for a reader that may miss events, such as a live display.
+    #[setting(default = "true")]
     pub keep_cursor: bool,
     /// Replaces `max_rate` of `[serve]` for this reader.
     #[setting(range = 1..=1_000_000)]
@@ -115,6 +116,11 @@ impl ReaderConfig {
     /// reader would move that sink's checkpoints.
     pub const CONSUMER_PREFIX: &str = "feed:";
 
+    /// Returns whether a consumer's name is like that of a reader.
+    pub fn is_consumer(name: &ConsumerName) -> bool {
+        name.as_str().starts_with(Self::CONSUMER_PREFIX)
+    }
+
     /// Checks the settings, and that no reader in `others` has the same name or token.
     ///
     /// # Errors
@@ -155,7 +161,8 @@ impl ReaderConfig {
     /// Returns the consumer under which the server keeps this reader's cursors, or `None` without
     /// `keep_cursor`.
     pub fn consumer(&self) -> Option<ConsumerName> {
-        let name = self.keep_cursor.then(|| format!("{}{}", Self::CONSUMER_PREFIX, self.name))?;
-        ConsumerName::new(name).ok()
+        // A name is empty if it is an `env:` or `file:` value that a command has not looked up.
+        let is_kept = self.keep_cursor && !self.name.is_empty();
+        ConsumerName::new(is_kept.then(|| format!("{}{}", Self::CONSUMER_PREFIX, self.name))?).ok()
     }
 }

@@ -1,33 +1,34 @@
-//! Stores the cursors of readers with `keep_cursor` as checkpoints, which retention respects like
-//! those of a sink. Each write holds a lease only for its own duration.
+//! Stores how far each named reader has come as checkpoints, which retention respects like those of
+//! a sink. Each write holds a lease only for its own duration.
 //!
-//! Invariant: a checkpoint never moves back. A successor partition gets a checkpoint only after its
-//! parent is acknowledged to the end.
+//! Invariant: a checkpoint passes only events before a cursor that the reader has sent back, never
+//! events that it has only received. A successor partition gets a checkpoint only after its parent
+//! is acknowledged to the end.
 
-use std::collections::HashMap;
-use std::sync::Arc;
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex as StdMutex};
 use std::time::Duration;
 
 use postrider_core::{
-    Acquired, BatchLimit, ConsumerName, Error, ErrorKind, GroupName, HeldLease, PartitionId,
-    PartitionState, Position, RelayId, RelayStore, Result, Successor, Tally,
+    Acquired, ConsumerName, Error, ErrorKind, EventFilter, Feed, GroupName, HeldLease, PartitionId,
+    PartitionState, Position, RelayId, RelayStore, Result, Successor, Tally, lock,
 };
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep};
 
 use crate::config::ReaderConfig;
 use crate::cursor::{Cursor, FeedPosition};
 use crate::database::{Database, ONE_ENTRY};
-use crate::problem::{ACK_REFUSED, ApiResult, PARENT_UNFINISHED, REDISCOVER};
+use crate::problem::{ACK_REFUSED, ApiResult, PARENT_UNFINISHED, Problem, REDISCOVER};
+use crate::sent_cursors::{Lane, Reach, SentCursors, find_slowest};
+use crate::slice::Slice;
 
 /// How long a server that dies during a write blocks the consumer's next write in that partition.
 const LEASE_TTL: Duration = Duration::from_secs(5);
 /// How often a write asks again for a lease that another server has.
 const LEASE_POLL: Duration = Duration::from_millis(50);
-/// The pages in which acknowledged events are counted. Small pages read little beyond the cursor.
-const COUNTED_PAGE: BatchLimit = BatchLimit { records: 128, bytes: 1 << 20 };
 
-/// Reads and writes the checkpoints of one reader that has `keep_cursor`.
+/// Reads and writes the checkpoints of one reader.
 pub(crate) struct Consumer {
     name: ConsumerName,
     database: Arc<Database>,
@@ -36,6 +37,21 @@ pub(crate) struct Consumer {
     /// Makes the writes run one at a time. Acquiring a lease a second time would fence the write
     /// that holds the first.
     write_lock: Mutex<()>,
+    sent: StdMutex<SentCursors>,
+    /// Signals that `sent` has a cursor that is not saved yet.
+    unsaved: Notify,
+}
+
+/// Makes retention wait for `readers` from now on, even if no server runs yet.
+///
+/// # Errors
+/// The errors of the store.
+pub async fn register_readers(
+    feed: Arc<dyn Feed>,
+    store: &RelayStore,
+    readers: &[ReaderConfig],
+) -> Result<()> {
+    register_consumers(readers, &Arc::new(Database::new(feed)), store).await.map(drop)
 }
 
 /// Returns the consumers of `readers`. Retention waits for each of them from now on.
@@ -43,7 +59,7 @@ pub(crate) async fn register_consumers(
     readers: &[ReaderConfig],
     database: &Arc<Database>,
     store: &RelayStore,
-) -> Result<HashMap<ConsumerName, Consumer>> {
+) -> Result<HashMap<ConsumerName, Arc<Consumer>>> {
     let holder = RelayId::new(format!("serve-{}", uuid::Uuid::new_v4().simple()))?;
     let mut all = HashMap::new();
     for reader in readers {
@@ -54,11 +70,13 @@ pub(crate) async fn register_consumers(
             store: store.clone(),
             holder: holder.clone(),
             write_lock: Mutex::default(),
+            sent: StdMutex::default(),
+            unsaved: Notify::new(),
         };
         for partition in consumer.database.feed.partitions(&name).await? {
             consumer.register(&partition).await?;
         }
-        all.insert(name, consumer);
+        all.insert(name, Arc::new(consumer));
     }
     Ok(all)
 }
@@ -70,7 +88,7 @@ impl Consumer {
         if find().await?.is_some() {
             return Ok(());
         }
-        let write = async { self.advance(self.acquire(id).await?, &Position::START, 0).await };
+        let write = async { self.advance(self.acquire(id).await?, &Position::START).await };
         let written: Result<()> = write.await;
         // A failed write is harmless if a checkpoint exists: another server may have registered
         // the consumer and advanced it.
@@ -93,9 +111,10 @@ impl Consumer {
         )))
     }
 
-    async fn advance(&self, lease: HeldLease, to: &Position, published: u64) -> Result<()> {
-        let tally = Tally { published, ..Tally::default() };
-        let written = self.store.checkpoints.advance(&lease, &self.name, to, tally).await;
+    /// The checkpoint counts no events, because that would mean to read all of them again.
+    async fn advance(&self, lease: HeldLease, to: &Position) -> Result<()> {
+        let written =
+            self.store.checkpoints.advance(&lease, &self.name, to, Tally::default()).await;
         let _ = self.store.release(&lease).await;
         written
     }
@@ -107,14 +126,11 @@ impl Consumer {
         written
     }
 
-    async fn read(&self, id: &PartitionId) -> ApiResult<Cursor> {
+    async fn read(&self, id: &PartitionId) -> ApiResult<FeedPosition> {
         let found = self.store.checkpoints.checkpoint(&self.name, id).await;
-        let (position, count) = match found.map_err(|error| self.database.report(&error))? {
-            Some(checkpoint) => (checkpoint.position, checkpoint.published),
-            None => (Position::START, 0),
-        };
-        let at = FeedPosition { partition: id.clone(), position };
-        Ok(Cursor { count: Some(count), ..Cursor::new([at]) })
+        let found = found.map_err(|error| self.database.report(&error))?;
+        let position = found.map_or(Position::START, |checkpoint| checkpoint.position);
+        Ok(FeedPosition { partition: id.clone(), position })
     }
 
     /// Returns the partitions that the consumer has to read now.
@@ -132,8 +148,7 @@ impl Consumer {
             if !current.contains(&ended.id) {
                 continue;
             }
-            let cursor = self.read(&ended.id).await?;
-            let page = self.database.read(&cursor.positions[0], ONE_ENTRY).await?;
+            let page = self.database.read(&self.read(&ended.id).await?, ONE_ENTRY).await?;
             if page.entries.is_empty()
                 && let Some(successors) = page.ended
             {
@@ -166,7 +181,7 @@ impl Consumer {
     pub(crate) async fn find(&self, id: &PartitionId) -> ApiResult<Cursor> {
         let _lock = self.write_lock.lock().await;
         let is_end = self.is_finished(id).await?;
-        Ok(Cursor { is_end, ..self.read(id).await? })
+        Ok(Cursor { is_end, is_kept: true, ..Cursor::new([self.read(id).await?]) })
     }
 
     /// Returns the partitions whose checkpoints an acknowledgement in partition `id` moves. That is
@@ -188,92 +203,119 @@ impl Consumer {
         Ok(children.map(|listed| listed.id.clone()).collect())
     }
 
-    /// Acknowledges a cursor of the whole feed in each of the consumer's partitions.
-    pub(crate) async fn acknowledge_whole(&self, cursor: &Cursor) -> ApiResult<()> {
-        // After a restore, the cursor may be ahead of events that the reader has not seen.
-        for position in &cursor.positions {
-            self.database.read(position, ONE_ENTRY).await?;
-        }
-        let listing = self.database.list_since(Instant::now()).await?;
-        let whole = self.database.feed.whole();
-        let find = |id: &PartitionId| {
-            let mut positions = cursor.positions.iter();
-            positions.find(|at| at.partition == *id || Some(&at.partition) == whole.as_ref())
-        };
-        // Parents are listed first, so they are finished before their successors begin.
-        for listed in listing.iter() {
-            let end = find(&listed.id);
-            let mut entered = listing.iter().filter(|other| find(&other.id).is_some());
-            let is_reached = end.is_some()
-                || listed.state == PartitionState::Closed
-                    && entered.any(|one| one.list_ancestors(&listing).any(|a| a.id == listed.id));
-            let done = match end {
-                // Cosmos DB's positions have no order, so its events cannot be counted.
-                Some(end) if listed.id.to_numbers().is_none() => {
-                    self.acknowledge(&Cursor::new([end.clone()])).await
-                }
-                _ if is_reached => {
-                    let end = end.map(|end| &end.position);
-                    self.acknowledge_until(&listed.id, end).await
-                }
-                _ => Ok(()),
-            };
-            if done != Err(PARENT_UNFINISHED) {
-                done?;
-            }
-        }
-        Ok(())
+    /// Returns whether the checkpoint of a partition already covers `position`.
+    async fn has_passed(&self, id: &PartitionId, position: &Position) -> ApiResult<bool> {
+        let kept = self.read(id).await?.position;
+        let feed = &self.database.feed;
+        // On Cosmos DB, a position after the same events can tell of a later, empty read.
+        let is_behind =
+            feed.is_at_or_after(&kept, position) && !feed.is_at_or_after(position, &kept);
+        Ok(is_behind || kept == *position)
     }
 
-    /// Acknowledges a partition up to `end`, or all of it. It reads the events again, because a
-    /// checkpoint needs their number.
-    async fn acknowledge_until(&self, id: &PartitionId, end: Option<&Position>) -> ApiResult<()> {
-        let mut cursor = self.find(id).await?;
-        let is_beyond = |at: &Position| end.is_some_and(|end| at.as_bytes() > end.as_bytes());
-        while !cursor.is_end {
-            let page = self.database.read(&cursor.positions[0], COUNTED_PAGE).await?;
-            let covered = page.entries.iter().filter(|entry| !is_beyond(entry.position())).count();
-            let stop = if is_beyond(&page.position) { end } else { None };
-            cursor.positions[0].position = stop.unwrap_or(&page.position).clone();
-            cursor.count = cursor.count.map(|count| count + covered as u64);
-            self.acknowledge(&cursor).await?;
-            if stop.is_some() || page.entries.is_empty() {
-                break;
-            }
-        }
-        Ok(())
+    async fn write(&self, id: &PartitionId, to: &Position) -> ApiResult<()> {
+        // A failure to get the lease says nothing about the cursor, so it is reported as temporary
+        // and not as `ACK_REFUSED`.
+        let lease = self.acquire(id).await.map_err(|error| self.database.report(&error))?;
+        self.advance(lease, to).await.map_err(|error| {
+            let problem = self.database.report(&error);
+            if error.kind() == ErrorKind::Permanent { ACK_REFUSED } else { problem }
+        })
     }
 
-    /// Moves the consumer's checkpoint to `cursor`. Repeating an acknowledgement changes nothing.
-    pub(crate) async fn acknowledge(&self, cursor: &Cursor) -> ApiResult<()> {
+    /// Moves the consumer's checkpoint to a position of one partition. Repeating an acknowledgement
+    /// changes nothing.
+    pub(crate) async fn acknowledge(&self, to: &FeedPosition) -> ApiResult<()> {
+        lock(&self.sent).record_explicit();
         let _lock = self.write_lock.lock().await;
-        let to = &cursor.positions[0];
         let targets = self.list_targets(&to.partition).await?;
-        if targets.is_empty() {
-            return Ok(());
-        }
-        let kept = self.read(&to.partition).await?;
-        let ulids = to.position.to_ulid().ok().zip(kept.positions[0].position.to_ulid().ok());
-        if to.position == Position::START || ulids.is_some_and(|(new, old)| new <= old) {
+        if targets.is_empty() || self.has_passed(&to.partition, &to.position).await? {
             return Ok(());
         }
         // Check that the cursor is still valid. After a restore it may be ahead of the feed, and a
         // checkpoint there would skip new events.
         let next = self.database.read(to, ONE_ENTRY).await?;
-        let mut count = cursor.count.unwrap_or(0).saturating_sub(kept.count.unwrap_or(0));
         for id in &targets {
-            // A failure to get the lease says nothing about the cursor, so it is reported as
-            // temporary and not as `ACK_REFUSED`.
-            let lease = self.acquire(id).await.map_err(|error| self.database.report(&error))?;
-            let written = self.advance(lease, &to.position, std::mem::take(&mut count)).await;
-            let Err(error) = written else { continue };
-            let problem = self.database.report(&error);
-            return Err(if error.kind() == ErrorKind::Permanent { ACK_REFUSED } else { problem });
+            self.write(id, &to.position).await?;
         }
         if next.ended.is_some() {
             self.database.find_ended_state(&to.partition).await?;
             self.finish_ended_partitions().await?;
         }
         Ok(())
+    }
+
+    /// Acknowledges a cursor of the whole feed in each of the consumer's partitions.
+    pub(crate) async fn acknowledge_whole(&self, cursor: &Cursor) -> ApiResult<()> {
+        lock(&self.sent).record_explicit();
+        // After a restore, the cursor may be ahead of events that the reader has not seen.
+        for position in &cursor.positions {
+            self.database.read(position, ONE_ENTRY).await?;
+        }
+        self.save(&[Lane::from_whole(cursor)]).await
+    }
+
+    /// Notes the cursor of a request, once a read has accepted it.
+    pub(crate) fn record_sent(&self, filter: &EventFilter, slice: Option<Slice>, cursor: &Cursor) {
+        if lock(&self.sent).record(filter, slice, cursor) {
+            self.unsaved.notify_one();
+        }
+    }
+
+    /// Saves the cursors that the reader has sent, at most once in each `interval`. No request
+    /// waits for that, and a cursor that is lost in a stop only delays retention.
+    pub(crate) async fn keep_saving(&self, interval: Duration) {
+        loop {
+            self.unsaved.notified().await;
+            // The pause comes first, so that a new server meets all of the reader's lanes.
+            sleep(interval).await;
+            let lanes = lock(&self.sent).list_lanes();
+            if self.save(&lanes).await.is_err_and(Problem::is_temporary) {
+                self.unsaved.notify_one();
+            }
+        }
+    }
+
+    /// Moves each checkpoint to the slowest of `lanes`, and on into the successors of partitions
+    /// that end there.
+    async fn save(&self, lanes: &[Lane]) -> ApiResult<()> {
+        let _lock = self.write_lock.lock().await;
+        let listing = self.database.list_since(Instant::now()).await?;
+        let mut visited = HashSet::new();
+        loop {
+            let mut current = self.finish_ended_partitions().await?;
+            current.retain(|id| visited.insert(id.clone()));
+            let mut has_ended = false;
+            for listed in listing.iter().filter(|listed| current.contains(&listed.id)) {
+                has_ended |= listed.state != PartitionState::Open;
+                if let Some(reach) = find_slowest(lanes, listed, &listing, &*self.database.feed) {
+                    self.save_reach(&listed.id, reach).await?;
+                }
+            }
+            if !has_ended {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn save_reach(&self, id: &PartitionId, reach: Reach<'_>) -> ApiResult<()> {
+        let find_head = || self.database.find_head(id, Instant::now());
+        let position = match reach {
+            Reach::End => find_head().await?.position,
+            Reach::At(position) if self.has_passed(id, position).await? => return Ok(()),
+            // A position of the whole feed can be beyond a partition's head.
+            Reach::At(position) if self.database.feed.whole().is_some() => {
+                let head = find_head().await?.position;
+                if position.as_bytes() > head.as_bytes() { head } else { position.clone() }
+            }
+            Reach::At(position) => position.clone(),
+        };
+        let to = FeedPosition { partition: id.clone(), position };
+        if self.has_passed(id, &to.position).await? {
+            return Ok(());
+        }
+        // The database may have been restored since the reader sent this position.
+        self.database.read(&to, ONE_ENTRY).await?;
+        self.write(id, &to.position).await
     }
 }

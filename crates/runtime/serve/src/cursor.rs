@@ -20,7 +20,9 @@ const CHECKSUM_BYTES: usize = 9;
 /// The first byte has the version of the layout and two flags.
 const VERSION: u8 = 0x10;
 const IS_END: u8 = 1;
-const HAS_COUNT: u8 = 2;
+const IS_KEPT: u8 = 2;
+/// What follows the first byte of a kept cursor. Stored cursors may have a count there.
+const UNUSED: [u8; 8] = [0; 8];
 
 /// A position in a partition.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -37,14 +39,14 @@ pub(crate) struct Cursor {
     /// Whether the cursor is at the end of a closed partition. Such a cursor stays valid after
     /// retention has deleted the partition's events.
     pub(crate) is_end: bool,
-    /// The number of entries before the cursor. It is set only if the server keeps the reader's
-    /// cursor.
-    pub(crate) count: Option<u64>,
+    /// Whether the reader began at `_ack`. It then relies on the server's checkpoint, so only its
+    /// explicit acknowledgements may move that.
+    pub(crate) is_kept: bool,
 }
 
 impl Cursor {
     pub(crate) fn new(positions: impl IntoIterator<Item = FeedPosition>) -> Self {
-        Self { positions: positions.into_iter().collect(), is_end: false, count: None }
+        Self { positions: positions.into_iter().collect(), is_end: false, is_kept: false }
     }
 }
 
@@ -72,8 +74,10 @@ impl CursorCodec {
     pub(crate) fn encode(&self, cursor: &Cursor, slice: Option<Slice>) -> ApiResult<String> {
         let flag = |is_set: bool, flag: u8| u8::from(is_set) * flag;
         let mut bytes = Vec::with_capacity(64);
-        bytes.push(VERSION | flag(cursor.is_end, IS_END) | flag(cursor.count.is_some(), HAS_COUNT));
-        bytes.extend(cursor.count.iter().flat_map(|count| count.to_be_bytes()));
+        bytes.push(VERSION | flag(cursor.is_end, IS_END) | flag(cursor.is_kept, IS_KEPT));
+        if cursor.is_kept {
+            bytes.extend(UNUSED);
+        }
         for FeedPosition { partition, position } in &cursor.positions {
             for part in [partition.as_str().as_bytes(), position.as_bytes()] {
                 bytes.extend(u16::try_from(part.len()).map_err(|_| LONG_CURSOR)?.to_be_bytes());
@@ -109,16 +113,17 @@ fn parse(mut bytes: &[u8]) -> Option<Cursor> {
         bytes.split_off(..usize::from(length))
     }
     let flags = bytes.split_off_first()?.checked_sub(VERSION)?;
-    let mut cursor = Cursor { is_end: flags & IS_END != 0, ..Cursor::new([]) };
-    if flags & HAS_COUNT != 0 {
-        cursor.count = Some(u64::from_be_bytes(bytes.split_off(..8)?.try_into().ok()?));
+    let (is_end, is_kept) = (flags & IS_END != 0, flags & IS_KEPT != 0);
+    let mut cursor = Cursor { is_end, is_kept, ..Cursor::new([]) };
+    if is_kept {
+        bytes.split_off(..UNUSED.len())?;
     }
     while !bytes.is_empty() {
         let partition = PartitionId::new(str::from_utf8(take_part(&mut bytes)?).ok()?).ok()?;
         let position = Position::from_bytes(take_part(&mut bytes)?).ok()?;
         cursor.positions.push_back(FeedPosition { partition, position });
     }
-    (flags <= IS_END | HAS_COUNT && !cursor.positions.is_empty()).then_some(cursor)
+    (flags <= IS_END | IS_KEPT && !cursor.positions.is_empty()).then_some(cursor)
 }
 
 #[cfg(test)]
@@ -137,7 +142,7 @@ mod tests {
     fn a_cursor_reads_back_only_in_its_own_feed_and_slice() {
         let codec = CursorCodec::new("a");
         let slice = Some(Slice { index: 1, count: 2 });
-        let cursor = Cursor { is_end: true, count: Some(9), ..make_cursor(3, 16) };
+        let cursor = Cursor { is_end: true, is_kept: true, ..make_cursor(3, 16) };
         let text = codec.encode(&cursor, slice).expect("short enough");
         assert_eq!(codec.decode(&text, slice), Ok(cursor));
         assert_eq!(CursorCodec::new("b").decode(&text, slice), Err(BAD_CURSOR));
@@ -166,7 +171,7 @@ mod tests {
 
     #[test]
     fn bytes_with_a_valid_checksum_never_panic() {
-        let bytes = [VERSION | HAS_COUNT, 0, 0, 0, 0, 0, 0, 0, 1, 0, 1, b'p', 0, 1, 7];
+        let bytes = [VERSION | IS_KEPT, 0, 0, 0, 0, 0, 0, 0, 1, 0, 1, b'p', 0, 1, 7];
         assert!(parse(&bytes).is_some());
         assert!((0..bytes.len()).all(|end| parse(&bytes[..end]).is_none()));
         assert_eq!(parse(&[0x20, 0, 1, b'p', 0, 0]), None);

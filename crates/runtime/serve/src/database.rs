@@ -162,7 +162,12 @@ impl Database {
         after: &FeedPosition,
         limit: BatchLimit,
     ) -> ApiResult<FeedPage> {
-        let read = || self.feed.read(&after.partition, &after.position, limit);
+        let read = || {
+            if after.position == Position::START {
+                return self.feed.read_oldest(&after.partition, limit);
+            }
+            self.feed.read(&after.partition, &after.position, limit)
+        };
         let is_refused = |page: &Result<FeedPage>| {
             let kind = page.as_ref().err().map(Error::kind);
             matches!(kind, Some(ErrorKind::Permanent | ErrorKind::Fenced))

@@ -18,6 +18,7 @@ mod query;
 mod reading;
 mod response;
 mod routes;
+mod sent_cursors;
 mod server;
 mod slice;
 mod state;
@@ -25,5 +26,6 @@ mod syntax;
 mod watch;
 
 pub use config::{ReaderConfig, ServeConfig};
+pub use consumers::register_readers;
 pub use server::FeedServer;
 pub use syntax::{ForeignSyntax, find_foreign_syntax};

@@ -36,7 +36,7 @@ problems! {
         "the filter names a topic, type or key that your token may not read; remove that value";
     NO_CONSUMER: FORBIDDEN, "no_consumer",
         "the server keeps no cursor for your token; store the cursor yourself, or ask the feed's \
-         operator to set keep_cursor";
+         operator for a reader with keep_cursor";
     NO_PARTITION: NOT_FOUND, "no_partition",
         "the feed has no such partition; use an id from the discovery response";
     READ_ONLY: METHOD_NOT_ALLOWED, "read_only",

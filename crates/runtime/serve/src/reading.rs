@@ -64,6 +64,8 @@ pub(crate) struct Chunk {
 pub(crate) struct ReadSession {
     pub(crate) call: Arc<Call>,
     pub(crate) cursor: Cursor,
+    /// The cursor by which the request acknowledges earlier events, until a read has accepted it.
+    sent: Option<Cursor>,
     pub(crate) format: Format,
     pub(crate) capacity: Capacity,
     /// With `None`, the session reads one partition to its end. With a `Slice`, a share of all
@@ -106,9 +108,11 @@ pub(crate) async fn find_slice_cursor(call: &Call, text: &str, slice: Slice) -> 
 }
 
 impl ReadSession {
-    /// Starts at `cursor`, with the parameters that all protocols have.
+    /// Starts at `cursor`, which the reader has sent as `text`, with the parameters that all
+    /// protocols have.
     pub(crate) fn new(
         call: &Arc<Call>,
+        text: &str,
         cursor: Cursor,
         slice: Option<Slice>,
         format: Format,
@@ -122,6 +126,8 @@ impl ReadSession {
         Ok(Self {
             filter: call.reader.scope.parse_filter(&call.query)?,
             call: Arc::clone(call),
+            // A look at new events must not give up the older ones.
+            sent: (text != LAST && !cursor.is_kept).then(|| cursor.clone()),
             cursor,
             format,
             capacity: Capacity { events, bytes: CHUNK_BYTES },
@@ -198,6 +204,9 @@ impl ReadSession {
             Err(_) if !batch.is_empty() => StopReason::More,
             Err(problem) => return Err(problem),
         };
+        if let Some((sent, consumer)) = self.sent.take().zip(self.call.find_consumer()) {
+            consumer.record_sent(&self.filter, self.slice, &sent);
+        }
         let cursor = self.call.state.cursors.encode(&self.cursor, self.slice)?;
         let events = batch.len();
         let times = batch.times;
@@ -232,7 +241,7 @@ impl ReadSession {
             pages += 1;
             // A kept cursor cannot start again, because its checkpoint never moves back. That
             // checkpoint reports the possible loss to the operator instead, as a sink's does.
-            if self.call.reader.consumer.is_none()
+            if !self.cursor.is_kept
                 && state.database().feed.may_have_expired(&after.position, &page.position)
             {
                 return Err(CURSOR_EXPIRED);
@@ -289,7 +298,6 @@ impl ReadSession {
                     return fits;
                 }
             }
-            self.cursor.count = self.cursor.count.map(|count| count.saturating_add(1));
         }
         self.cursor.positions[0].position =
             state.database().to_cursor_position(partition, &page.position);

@@ -30,7 +30,7 @@ use crate::watch::Watches;
 pub struct FeedServer(Arc<State>);
 
 impl FeedServer {
-    /// Checks the settings, and registers the readers whose cursors `store` keeps.
+    /// Checks the settings, and makes retention wait for the named readers.
     ///
     /// `store` belongs to the same database as `feed`. `poll` says how often a feed that can't
     /// announce new events is read while readers wait.
@@ -51,18 +51,23 @@ impl FeedServer {
             let pages = Arc::new(Pages::new(Arc::new(Database::new(feed))));
             let consumers = register_consumers(&config.readers, &pages.database, &store).await?;
             let stop = CancellationToken::new();
-            let mut mover = JoinSet::new();
+            let mut tasks = JoinSet::new();
+            for consumer in consumers.values().cloned() {
+                let interval = config.heartbeat_interval;
+                let saving = async move { consumer.keep_saving(interval).await };
+                tasks.spawn(stop.clone().run_until_cancelled_owned(saving));
+            }
             if let Some(later) = later {
                 let clock = Arc::clone(&clock);
                 let moving = async move { move_due_events(&*later, &*clock).await };
-                mover.spawn(stop.clone().run_until_cancelled_owned(moving));
+                tasks.spawn(stop.clone().run_until_cancelled_owned(moving));
             }
             Ok(Self(Arc::new(State {
                 readers: Readers::new(&config),
                 watches: Watches::new(Arc::clone(&pages), poll),
                 encoder: Encoder::from_settings(Encoding::CloudEventsBinary, Some(&config.source))?,
                 stop,
-                _mover: mover,
+                _tasks: tasks,
                 pages,
                 consumers,
                 cursors,

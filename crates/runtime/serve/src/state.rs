@@ -27,15 +27,15 @@ pub(crate) struct State {
     pub(crate) readers: Readers,
     pub(crate) pages: Arc<Pages>,
     pub(crate) watches: Watches,
-    pub(crate) consumers: HashMap<ConsumerName, Consumer>,
+    pub(crate) consumers: HashMap<ConsumerName, Arc<Consumer>>,
     pub(crate) cursors: CursorCodec,
     pub(crate) encoder: Encoder,
     pub(crate) clock: Arc<dyn Clock>,
     /// Ends streams and long polls.
     pub(crate) stop: CancellationToken,
-    /// The task that moves delayed events into the feed when they are due. The server does this
-    /// itself, because there may be no relay.
-    pub(crate) _mover: JoinSet<Option<()>>,
+    /// The tasks that save the readers' cursors, and the one that moves delayed events into the
+    /// feed when they are due. The server does that itself, because there may be no relay.
+    pub(crate) _tasks: JoinSet<Option<()>>,
 }
 
 impl State {
@@ -52,4 +52,11 @@ pub(crate) struct Call {
     pub(crate) headers: HeaderMap,
     pub(crate) arrived: Instant,
     pub(crate) _open: OpenRequest,
+}
+
+impl Call {
+    /// Returns the reader's consumer, if retention waits for the reader.
+    pub(crate) fn find_consumer(&self) -> Option<&Arc<Consumer>> {
+        self.state.consumers.get(self.reader.consumer.as_ref()?)
+    }
 }

@@ -133,7 +133,7 @@ impl SourceAdapter for ChangesKind {
         }
     }
 
-    fn check_serve(&self, _section: &Section, _keeps_cursors: bool) -> Result<()> {
+    fn check_serve(&self, _section: &Section) -> Result<()> {
         Err(Error::unsupported(
             "the HTTP feed needs an outbox, but kind = \"postgres-changes\" stores no events",
         )

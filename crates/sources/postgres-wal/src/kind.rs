@@ -109,21 +109,13 @@ impl SourceAdapter for WalKind {
         }
     }
 
-    fn check_serve(&self, section: &Section, keeps_cursors: bool) -> Result<()> {
+    fn check_serve(&self, section: &Section) -> Result<()> {
         if WalSource::read(section).log.messages.is_some() {
             return Err(Error::unsupported(
                 "the HTTP feed reads only the outbox table, so it cannot serve events that are \
                  written as WAL messages",
             )
             .with_remedy("append to the table, or remove [serve]"));
-        }
-        if keeps_cursors {
-            return Err(Error::unsupported(
-                "keep_cursor does not work with kind = \"postgres-wal\"",
-            )
-            .with_remedy(
-                "run postrider serve with a second file that has kind = \"postgres-feed\"",
-            ));
         }
         Ok(())
     }

@@ -75,9 +75,8 @@ pub trait SourceAdapter: Adapter {
         Ok(())
     }
 
-    /// Checks that `[serve]` can serve this source's events. `keeps_cursors` says whether a reader
-    /// wants its cursor stored in the source.
-    fn check_serve(&self, _section: &Section, _keeps_cursors: bool) -> Result<()> {
+    /// Checks that `[serve]` can serve this source's events.
+    fn check_serve(&self, _section: &Section) -> Result<()> {
         Ok(())
     }
 

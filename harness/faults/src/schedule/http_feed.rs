@@ -53,8 +53,7 @@ impl FeedPlan {
     /// Returns the plan that belongs to a schedule.
     pub fn derive(schedule: &Schedule) -> Self {
         let protocol = match schedule.index % 5 {
-            // The log's source refuses `keep_cursor`.
-            1 if !schedule.is_from_log() => Protocol::FeedApiAck,
+            1 => Protocol::FeedApiAck,
             2 => Protocol::ZeroEventHub,
             3 => Protocol::HttpFeeds,
             4 => Protocol::ServerSentEvents,
@@ -72,9 +71,7 @@ pub(crate) fn adapt(base: Schedule) -> Schedule {
     let Schedule { seed, index, .. } = base;
     let mut rng = create_rng(seed, index, "http-feed");
     let mut schedule = Schedule { writers: WRITERS, small_disk: None, ..base };
-    // Retention waits only for a reader whose cursors the server keeps.
-    let FeedPlan { protocol, has_relay } = FeedPlan::derive(&schedule);
-    schedule.retention = (has_relay && protocol == Protocol::FeedApiAck).then_some(Duration::ZERO);
+    schedule.retention = FeedPlan::derive(&schedule).has_relay.then_some(Duration::ZERO);
     let is_restored = index % 3 == 2;
     if let Some(plan) = &mut schedule.postgres {
         (plan.replaced, plan.small_disk) = (is_restored, false);

@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use anyhow::Result;
 use postrider_adapter::OpenSource;
 use postrider_adapter::text::{escape, format_duration, format_time};
+use postrider_host::serve::ReaderConfig;
 
 use super::{Head, StatusSnapshot};
 use crate::commands::log_status;
@@ -88,11 +89,11 @@ impl StatusSnapshot {
             let lag = total.find_lag(self.progress.now).filter(|_| self.is_counted);
             let mut row = vec![
                 Cell::plain(name.as_str()),
-                Cell::number(total.published),
+                Cell::number_or_dash((!ReaderConfig::is_consumer(name)).then_some(total.published)),
                 Cell::styled(total.parked.to_string(), style),
                 Cell::number(total.dropped),
                 Cell::number_or_dash(self.is_counted.then_some(total.pending)),
-                Cell::number_or_dash(self.is_counted.then(|| total.appended())),
+                Cell::number_or_dash(self.has_totals(name).then(|| total.appended())),
                 Cell::plain(lag.map_or("-".to_owned(), format_duration)),
                 Cell::plain(format_time(total.moved)),
             ];

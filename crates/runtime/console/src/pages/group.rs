@@ -147,7 +147,7 @@ async fn read_leases(call: &Call) -> Result<Vec<LeaseInfo>> {
 async fn read_partitions(call: &Call) -> ViewResult {
     let progress = call.console.refresh_progress(call.require_running()?).await;
     let mut all: BTreeMap<&PartitionId, Partition> = BTreeMap::new();
-    for row in progress.rows.iter().filter(|row| !row.ended || row.parked > 0) {
+    for row in progress.list_sink_rows().filter(|row| !row.ended || row.parked > 0) {
         let one = all.entry(&row.partition).or_default();
         *one.pending.get_or_insert(0) += row.pending;
         one.dead_letters += row.parked;
@@ -383,7 +383,10 @@ impl View for Consumers {
             (self.render_rows(call, true))
             @if self.consumers.iter().any(|one| !one.is_sink) {
                 h2 { "Other consumers" }
-                p.note { "They have a checkpoint, but are not sinks of this relay." }
+                p.note {
+                    "They have a checkpoint, but are not sinks of this relay. "
+                    "For feed:NAME, a reader of the HTTP feed, only pending events are counted."
+                }
                 (self.render_rows(call, false))
             }
         }

@@ -146,7 +146,7 @@ pub(crate) async fn watch_setups(route: RouteHandle, running: RunningRelay) {
         sleep(LOOK_AT_SETUPS_EVERY).await;
         let config = route.config.borrow().clone();
         let rows = Arc::clone(&running.progress.borrow().rows);
-        let has_strays = rows.iter().any(|row| !config.has_consumer(&row.consumer));
+        let has_strays = rows.iter().any(|row| config.is_stray(&row.consumer));
         let members = running.status.list_members();
         let has_others = running.setups.borrow().has_other_groups();
         if members.len() < 2 && !has_strays && !has_others {

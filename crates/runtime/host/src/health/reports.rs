@@ -136,8 +136,8 @@ async fn exchange(
 
 fn has_all_partitions(relay: &RunningRelay) -> bool {
     let held = relay.status.snapshot().partitions;
-    let rows = Arc::clone(&relay.progress.borrow().rows);
-    !held.is_empty() && rows.iter().all(|row| row.ended || held.contains(&row.partition))
+    let known = relay.progress.borrow().clone();
+    !held.is_empty() && known.list_sink_rows().all(|row| row.ended || held.contains(&row.partition))
 }
 
 fn format_details(relay: &RunningRelay, config: &Config, reaches: &Reaches) -> Vec<String> {

@@ -102,7 +102,9 @@ impl Plan {
         stage: Stage,
     ) -> Result<Self> {
         let counts_all = stage == Stage::Before;
-        let rows = opened.store.checkpoints.progress().await?;
+        let mut rows = opened.store.checkpoints.progress().await?;
+        // A reader is no sink under a former name, and `status` reports one that was removed.
+        rows.retain(|row| !config.is_reader(&row.consumer));
         if rows.is_empty() && !counts_all {
             return Ok(Self::default());
         }

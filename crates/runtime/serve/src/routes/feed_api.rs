@@ -12,7 +12,6 @@ use axum::response::{IntoResponse, Response};
 use postrider_core::{ListedPartition, PartitionState, Position};
 use serde_json::{Value, json};
 
-use crate::consumers::Consumer;
 use crate::cursor::{Cursor, FeedPosition};
 use crate::database::{Listing, ONE_ENTRY};
 use crate::format::Format;
@@ -101,9 +100,8 @@ pub(super) async fn fetch(call: &Arc<Call>) -> ApiResult<Response> {
     }
     let mut readable = listing.iter().filter(|listed| listed.state != PartitionState::Split);
     let listed = readable.find(|listed| u64::from(listed.number) == number).ok_or(NO_PARTITION)?;
-    let mut cursor = find_cursor(call, text, listed, &listing).await?;
-    cursor.count = call.reader.consumer.as_ref().map(|_| cursor.count.unwrap_or(0));
-    let mut reading = ReadSession::new(call, cursor, None, Format::FeedApi)?;
+    let cursor = find_cursor(call, text, listed, &listing).await?;
+    let mut reading = ReadSession::new(call, text, cursor, None, Format::FeedApi)?;
     if let Some(length) = stream {
         return send_stream(reading, length, Some(listing)).await;
     }
@@ -124,7 +122,7 @@ async fn find_cursor(
     let cursor = match text {
         FIRST => return Ok(start(Position::START)),
         LAST => return Ok(Cursor::new([database.find_head(&listed.id, call.arrived).await?])),
-        ACKNOWLEDGED => return require_consumer(call)?.find(&listed.id).await,
+        ACKNOWLEDGED => return call.find_consumer().ok_or(NO_CONSUMER)?.find(&listed.id).await,
         _ => call.state.cursors.decode(text, None)?,
     };
     let after = &cursor.positions[0];
@@ -140,7 +138,7 @@ async fn find_cursor(
     let ancestor = listed.list_ancestors(listing).find(|ancestor| ancestor.id == after.partition);
     let ancestor = ancestor.ok_or(BAD_CURSOR)?;
     if ancestor.state == PartitionState::Split {
-        return Ok(start(after.position.clone()));
+        return Ok(Cursor { is_kept: cursor.is_kept, ..start(after.position.clone()) });
     }
     // The cursor belongs to a closed ancestor of the requested partition. Read from there instead
     // of starting at the partition's oldest event, so that the reader learns if retention has
@@ -148,7 +146,8 @@ async fn find_cursor(
     let last = database.read(after, ONE_ENTRY).await?;
     match last.ended.iter().flatten().find(|next| next.partition == listed.id) {
         Some(next) if last.entries.is_empty() => {
-            Ok(Cursor::new([database.enter_successor(after, &last, next).await?]))
+            let entered = database.enter_successor(after, &last, next).await?;
+            Ok(Cursor { is_kept: cursor.is_kept, ..Cursor::new([entered]) })
         }
         // A restore has opened the parent again.
         _ if cursor.is_end && listed.parent == Some(ancestor.number) => Err(CURSOR_GONE),
@@ -156,17 +155,15 @@ async fn find_cursor(
     }
 }
 
-fn require_consumer(call: &Call) -> ApiResult<&Consumer> {
-    call.reader.consumer.as_ref().and_then(|name| call.state.consumers.get(name)).ok_or(NO_CONSUMER)
-}
-
 pub(super) async fn acknowledge(call: &Call) -> ApiResult<Response> {
-    let consumer = require_consumer(call)?;
+    let consumer = call.find_consumer().ok_or(NO_CONSUMER)?;
     let missing = Problem::bad_parameter("the parameter cursor is required");
     let text = call.query.get("cursor").ok_or(missing)?;
     match call.state.cursors.decode(text, Some(Slice::WHOLE)) {
         Ok(cursor) => consumer.acknowledge_whole(&cursor).await?,
-        Err(_) => consumer.acknowledge(&call.state.cursors.decode(text, None)?).await?,
+        Err(_) => {
+            consumer.acknowledge(&call.state.cursors.decode(text, None)?.positions[0]).await?
+        }
     }
     Ok(StatusCode::NO_CONTENT.into_response())
 }

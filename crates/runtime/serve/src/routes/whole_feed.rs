@@ -6,7 +6,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::HeaderValue;
 use axum::response::Response;
 
 use crate::format::Format;
@@ -18,7 +17,7 @@ use crate::state::Call;
 
 async fn start(call: &Arc<Call>, text: &str, format: Format) -> ApiResult<ReadSession> {
     let cursor = find_slice_cursor(call, text, Slice::WHOLE).await?;
-    ReadSession::new(call, cursor, Some(Slice::WHOLE), format)
+    ReadSession::new(call, text, cursor, Some(Slice::WHOLE), format)
 }
 
 pub(super) async fn send_batch(call: &Arc<Call>) -> ApiResult<Response> {
@@ -28,17 +27,10 @@ pub(super) async fn send_batch(call: &Arc<Call>) -> ApiResult<Response> {
     let wait = Duration::from_millis(wait.unwrap_or(0)).min(call.state.config.heartbeat_interval);
     let mut reading = start(call, text, Format::HttpFeeds).await?;
     let (chunk, budget) = reading.next_chunk(wait).await?;
-    let mut response = if chunk.events == 0 && chunk.stop != StopReason::Head {
-        RARE_MATCH.with_cursor(&chunk.cursor)
-    } else {
-        let content_type = reading.format.content_type();
-        send_page(call, content_type, (chunk, budget), !text.starts_with('_')).await?
-    };
-    // The header tells a reader that retention waits for its acknowledgements.
-    if call.reader.consumer.is_some() {
-        response.headers_mut().insert("postrider-keep-cursor", HeaderValue::from_static("true"));
+    if chunk.events == 0 && chunk.stop != StopReason::Head {
+        return Ok(RARE_MATCH.with_cursor(&chunk.cursor));
     }
-    Ok(response)
+    send_page(call, reading.format.content_type(), (chunk, budget), !text.starts_with('_')).await
 }
 
 pub(super) async fn send_events(call: &Arc<Call>) -> ApiResult<Response> {

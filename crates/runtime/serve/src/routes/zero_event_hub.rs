@@ -79,7 +79,7 @@ async fn read(call: &Arc<Call>, slice: Slice, text: &str, shares: usize) -> ApiR
     let names = names.take(MAX_HEADER_NAMES).map(str::to_owned).collect();
     let cursor = find_slice_cursor(call, text, slice).await?;
     let format = Format::ZeroEventHub(slice.index, names);
-    let mut reading = ReadSession::new(call, cursor, Some(slice), format)?;
+    let mut reading = ReadSession::new(call, text, cursor, Some(slice), format)?;
     let Capacity { events, bytes } = reading.capacity;
     reading.capacity = Capacity { events: events.div_ceil(shares), bytes: bytes / shares };
     reading.read_chunk().await

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use postrider_core::{BatchLimit, ConsumerName, Position};
 use postrider_store_sqlite::rusqlite::Connection;
 
 use crate::harness::{Client, Server, Store, assert_complete, make_reader, on_stores, open_config};
@@ -27,8 +28,8 @@ pub(crate) async fn acknowledge_all(client: &Client) -> Vec<u64> {
 }
 
 async fn start(store: &Store) -> Server {
-    let config = open_config().reader(make_reader("billing").keep_cursor(true));
-    Server::start(store, config.reader(make_reader("plain"))).await
+    let config = open_config().reader(make_reader("billing"));
+    Server::start(store, config.reader(make_reader("plain").keep_cursor(false))).await
 }
 
 async fn a_kept_cursor_outlives_servers_and_new_partitions(store: Store) {
@@ -46,7 +47,6 @@ async fn a_kept_cursor_outlives_servers_and_new_partitions(store: Store) {
     assert_complete(&seen, 0..60);
     let progress = store.parts().1.checkpoints.progress().await.unwrap();
     assert!(progress.iter().all(|one| one.consumer.as_str() == "feed:billing" && one.pending == 0));
-    assert_eq!(progress.iter().map(|one| one.checkpoint.published).sum::<u64>(), 60);
 }
 on_stores!(a_kept_cursor_outlives_servers_and_new_partitions: sqlite, postgres, cosmos);
 
@@ -68,8 +68,8 @@ async fn a_database_that_refuses_the_lease_does_not_send_the_reader_back() {
 }
 
 async fn retention_waits_for_a_reader_that_has_never_come(store: Store) {
-    let config = open_config().reader(make_reader("fast").keep_cursor(true));
-    let server = Server::start(&store, config.reader(make_reader("late").keep_cursor(true))).await;
+    let config = open_config().reader(make_reader("fast"));
+    let server = Server::start(&store, config.reader(make_reader("late"))).await;
     store.append(0..20).await;
     acknowledge_all(&server.client(Some("fast"))).await;
     assert_eq!(store.prune().await, 0);
@@ -108,6 +108,26 @@ async fn an_acknowledgement_never_moves_back_or_past_a_parent() {
     assert_eq!(client.ack(&half).await.problem(), "400 bad_cursor");
 }
 
+/// Counts the events after the checkpoints of `billing`, including those in successors.
+async fn count_unacknowledged(store: &Store) -> usize {
+    let (feed, parts) = store.parts();
+    let name = ConsumerName::new("feed:billing").unwrap();
+    let mut count = 0;
+    for listed in feed.list_partitions().await.unwrap() {
+        let checkpoint = parts.checkpoints.checkpoint(&name, &listed.id).await.unwrap();
+        let mut after = checkpoint.map_or(Position::START, |checkpoint| checkpoint.position);
+        loop {
+            let limit = BatchLimit { records: 100, bytes: 1 << 20 };
+            let page = feed.read(&listed.id, &after, limit).await.unwrap();
+            if page.entries.is_empty() {
+                break;
+            }
+            (count, after) = (count + page.entries.len(), page.position);
+        }
+    }
+    count
+}
+
 async fn a_cursor_of_the_whole_feed_acknowledges_exactly_what_it_has_passed(store: Store) {
     let server = start(&store).await;
     let client = server.client(Some("billing"));
@@ -119,22 +139,17 @@ async fn a_cursor_of_the_whole_feed_acknowledges_exactly_what_it_has_passed(stor
     while seen.len() < 40 {
         let last = cursors.last().unwrap();
         let reply = client.get(&format!("/cloudevents?pagesizehint=7&lastEventId={last}")).await;
-        assert_eq!(reply.header("postrider-keep-cursor"), "true");
         seen.extend(reply.numbers());
         cursors.push(reply.cursor());
         for cursor in [&reply.cursor(), &cursors[1]] {
             let answer = client.ack(cursor).await;
             assert_eq!(answer.status, 204, "{}", answer.text());
         }
-        let progress = store.parts().1.checkpoints.progress().await.unwrap();
-        let acknowledged: u64 = progress.iter().map(|one| one.checkpoint.published).sum();
-        assert_eq!(acknowledged, seen.len() as u64);
+        assert_eq!(count_unacknowledged(&store).await, 40 - seen.len());
     }
     store.append(40..50).await;
     assert_eq!(client.ack(cursors.last().unwrap()).await.status, 204);
     assert_complete(&acknowledge_all(&client).await, 40..50);
-    let plain = server.client(Some("plain")).get("/cloudevents").await;
-    assert!(!plain.headers.contains_key("postrider-keep-cursor"));
 }
 on_stores!(a_cursor_of_the_whole_feed_acknowledges_exactly_what_it_has_passed: sqlite, postgres);
 

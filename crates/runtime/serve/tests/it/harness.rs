@@ -191,6 +191,16 @@ pub(crate) struct CountingFeed {
     pub(crate) is_denied: AtomicBool,
 }
 
+impl CountingFeed {
+    fn count_read(&self) -> Result<()> {
+        self.reads.fetch_add(1, Ordering::SeqCst);
+        if self.is_denied.load(Ordering::SeqCst) {
+            return Err(Error::permanent("permission denied for table secret_table"));
+        }
+        Ok(())
+    }
+}
+
 #[async_trait]
 impl Feed for CountingFeed {
     fn identity(&self) -> String {
@@ -215,11 +225,17 @@ impl Feed for CountingFeed {
         after: &Position,
         limit: BatchLimit,
     ) -> Result<FeedPage> {
-        self.reads.fetch_add(1, Ordering::SeqCst);
-        if self.is_denied.load(Ordering::SeqCst) {
-            return Err(Error::permanent("permission denied for table secret_table"));
-        }
+        self.count_read()?;
         self.feed.read(id, after, limit).await
+    }
+
+    async fn read_oldest(&self, id: &PartitionId, limit: BatchLimit) -> Result<FeedPage> {
+        self.count_read()?;
+        self.feed.read_oldest(id, limit).await
+    }
+
+    fn is_at_or_after(&self, position: &Position, other: &Position) -> bool {
+        self.feed.is_at_or_after(position, other)
     }
 
     async fn has_pruned_after(&self, id: &PartitionId, after: &Position) -> Result<bool> {

@@ -11,4 +11,5 @@ mod harness;
 mod labels;
 mod limits;
 mod partitions;
+mod sent_cursors;
 mod waiting;

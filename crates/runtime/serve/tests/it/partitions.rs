@@ -98,7 +98,7 @@ async fn a_split_lists_every_ancestor_whose_cursor_is_valid() {
 }
 
 async fn a_cursor_that_retention_has_passed_is_gone_and_first_works(store: Store) {
-    let config = open_config().reader(make_reader("kept").keep_cursor(true));
+    let config = open_config().reader(make_reader("kept"));
     let server = Server::start(&store, config).await;
     let client = server.client(None);
     store.append(0..20).await;
@@ -183,7 +183,7 @@ async fn a_missing_right_is_not_taken_for_a_lost_cursor() {
 }
 
 async fn the_cursor_of_an_empty_feed_is_gone_after_retention(store: Store) {
-    let config = open_config().reader(make_reader("kept").keep_cursor(true));
+    let config = open_config().reader(make_reader("kept"));
     let server = Server::start(&store, config).await;
     let client = server.client(None);
     let path = format!("?n=1&cursor0={}", client.get("?n=1&cursor0=_first").await.cursor());
@@ -231,7 +231,7 @@ async fn a_busy_partition_does_not_starve_the_others_of_a_whole_feed() {
 #[ignore = "needs: cosmos"]
 async fn on_cosmos_only_a_cursor_before_a_deleted_event_is_gone() {
     let store = Store::cosmos().await;
-    let config = || open_config().reader(make_reader("kept").keep_cursor(true));
+    let config = || open_config().reader(make_reader("kept"));
     let server = Server::start(&store, config()).await;
     let path = "/cloudevents?lastEventId=";
     store.append(0..10).await;
@@ -261,27 +261,74 @@ async fn on_cosmos_only_a_cursor_before_a_deleted_event_is_gone() {
 #[cfg(feature = "_cosmos-tests")]
 #[tokio::test]
 #[ignore = "needs: cosmos"]
-async fn on_cosmos_a_cursor_that_is_older_than_its_events_live_is_gone() {
+async fn on_cosmos_first_has_no_event_that_another_process_has_deleted() {
+    use postrider::cosmos::{CosmosConfig, CosmosStore};
+    use postrider_core::{Retention, RetentionPolicy};
+
+    let store = Store::cosmos().await;
+    let Store::Cosmos(_, account) = &store else { unreachable!() };
+    let server = Server::start(&store, open_config().reader(make_reader("kept"))).await;
+    store.append(0..10).await;
+    server.client(None).get("/cloudevents").await.lines();
+    store.append(10..20).await;
+    acknowledge_all(&server.client(Some("kept"))).await;
+    let settings = CosmosConfig::new(account.connection_string(), "shop", "orders");
+    let other = CosmosStore::open(settings).await.unwrap();
+    let policy = RetentionPolicy { keep: Duration::ZERO, batch: 100, dry_run: false };
+    while other.prune(None, &policy).await.unwrap().more {}
+    store.append(20..30).await;
+    // This server has no pages of its own, but shares the store's.
+    let server = Server::start(&store, open_config()).await;
+    let mut seen = Vec::new();
+    server.client(None).drain("/cloudevents?lastEventId=", "_first", &mut seen).await;
+    assert_complete(&seen, 20..30);
+}
+
+#[cfg(feature = "_cosmos-tests")]
+async fn save_with_ttl(store: &Store, n: u64, ttl: i64) {
     use postrider::cosmos::azure_data_cosmos::TransactionalBatch;
 
+    let Store::Cosmos(cosmos, _) = store else { unreachable!() };
+    let event = json!({
+        "id": uuid::Uuid::new_v4().to_string(), "partitionKey": "k", "type": "domainEvent",
+        "ttl": ttl, "data": { "action": "Placed", "n": n }, "seq": n,
+    });
+    let batch = TransactionalBatch::new("k").create_item(event).unwrap();
+    cosmos.container().execute_transactional_batch(batch, None).await.unwrap();
+}
+
+#[cfg(feature = "_cosmos-tests")]
+#[tokio::test]
+#[ignore = "needs: cosmos"]
+async fn on_cosmos_a_cursor_that_is_older_than_its_events_live_is_gone() {
     for (ttl, status) in [(2, 410), (-1, 200)] {
         let store = Store::cosmos().await;
-        let Store::Cosmos(cosmos, _) = &store else { unreachable!() };
-        let save = async |n: u64| {
-            let event = json!({
-                "id": uuid::Uuid::new_v4().to_string(), "partitionKey": "k", "type": "domainEvent",
-                "ttl": ttl, "data": { "action": "Placed", "n": n }, "seq": n,
-            });
-            let batch = TransactionalBatch::new("k").create_item(event).unwrap();
-            cosmos.container().execute_transactional_batch(batch, None).await.unwrap();
-        };
-        let server = Server::start(&store, open_config()).await;
-        let (client, path) = (server.client(None), "/cloudevents?lastEventId=");
-        save(1).await;
-        let cursor = client.get(&format!("{path}_first")).await.cursor();
+        let server = Server::start(&store, open_config().reader(make_reader("named"))).await;
+        let path = "/cloudevents?lastEventId=";
+        save_with_ttl(&store, 1, ttl).await;
+        let cursor = server.client(None).get(&format!("{path}_first")).await.cursor();
         tokio::time::sleep(Duration::from_secs(3)).await;
-        save(2).await;
-        assert_eq!(client.get(&format!("{path}{cursor}")).await.status, status, "ttl {ttl}");
-        assert_eq!(client.get(&format!("{path}_first")).await.status, 200);
+        save_with_ttl(&store, 2, ttl).await;
+        for client in [server.client(None), server.client(Some("named"))] {
+            assert_eq!(client.get(&format!("{path}{cursor}")).await.status, status, "ttl {ttl}");
+            assert_eq!(client.get(&format!("{path}_first")).await.status, 200);
+        }
     }
+}
+
+#[cfg(feature = "_cosmos-tests")]
+#[tokio::test]
+#[ignore = "needs: cosmos"]
+async fn on_cosmos_a_new_reader_gets_past_events_that_are_about_to_expire() {
+    // The emulator deletes nothing. The time to live leaves a busy machine time for three requests.
+    const TTL: u8 = 20;
+    let store = Store::cosmos().await;
+    let server = Server::start(&store, open_config()).await;
+    save_with_ttl(&store, 1, TTL.into()).await;
+    tokio::time::sleep(Duration::from_secs(TTL.into())).await;
+    save_with_ttl(&store, 2, TTL.into()).await;
+    let mut seen = Vec::new();
+    let path = "/cloudevents?pagesizehint=1&lastEventId=";
+    server.client(None).drain(path, "_first", &mut seen).await;
+    assert_eq!(seen, [1, 2]);
 }

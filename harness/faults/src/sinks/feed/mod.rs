@@ -87,9 +87,8 @@ impl Destination for FeedReader {
         let write_section = |address| {
             format!(
                 "\n[serve]\nlisten = \"{address}\"\nheartbeat_interval = \"1s\"\n\
-                 \n[[serve.reader]]\nname = \"reader\"\ntoken = \"{}\"\nkeep_cursor = {}\n",
-                self.token,
-                self.plan.protocol == Protocol::FeedApiAck
+                 \n[[serve.reader]]\nname = \"reader\"\ntoken = \"{}\"\n",
+                self.token
             )
         };
         let feed = Target::Feed { sections: self.servers.iter().map(write_section).collect() };
