@@ -279,6 +279,10 @@ impl<S: Retention + ?Sized> Retention for Faulty<S> {
         self.call_with_faults("looking for old events", self.inner.has_prunable(keep)).await
     }
 
+    async fn find_holding_letter(&self) -> Result<Option<DeadLetterId>> {
+        self.call_with_faults("reading dead letters", self.inner.find_holding_letter()).await
+    }
+
     fn explain_delay(&self) -> Option<PruningDelay> {
         self.inner.explain_delay()
     }

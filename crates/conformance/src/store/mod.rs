@@ -409,6 +409,7 @@ macro_rules! store_suite {
             retention:
                 nothing_is_pruned_without_a_consumer
                 nothing_is_pruned_past_the_slowest_consumer
+                an_oversize_letter_holds_retention
                 young_events_stay
                 pruning_goes_by_batches
                 a_dry_run_deletes_nothing

@@ -7,9 +7,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use postrider_core::store::EventColumns;
 use postrider_core::{
-    Checkpoints, ErrorKind, Feed, Leases, Position, Pruned, Record, Retention, RetentionPolicy,
-    Timestamp,
+    AttemptLog, Checkpoints, DeadLetterFilter, DeadLetterState, DeadLetters, Entry, ErrorKind,
+    Feed, Leases, NewDeadLetter, Position, Pruned, Record, Retention, RetentionPolicy, Timestamp,
 };
 
 use super::{
@@ -43,6 +44,16 @@ impl<H: StoreHarness> RetentionFixture<H> {
         let held = acquire_lease(&self.harness, &partition(0, 1), "one", TTL).await;
         let to = &self.records[count - 1].position;
         advance(&self.harness, &held, &consumer(name), to, 0).await;
+        self.store.release(&held).await.expect("released");
+    }
+
+    /// Parks an entry for the consumer "sink", with a reason that names no code.
+    async fn park(&self, entry: Entry) {
+        let held = acquire_lease(&self.harness, &partition(0, 1), "one", TTL).await;
+        let (state, reason) = (DeadLetterState::Parked, "the key was paused".to_owned());
+        let letter =
+            NewDeadLetter { entry, state, reason, attempts: 0, log: AttemptLog::default() };
+        self.store.park(&held, &consumer("sink"), &[letter]).await.expect("parked");
         self.store.release(&held).await.expect("released");
     }
 
@@ -94,6 +105,34 @@ pub async fn nothing_is_pruned_past_the_slowest_consumer<H: StoreHarness>() {
         fixture.advance_consumer("fast", 10).await;
         assert_eq!(fixture.prune(ALL).await.events, 10);
         assert_eq!(fixture.read_remaining().await, [0; 0]);
+    }
+}
+
+/// The outbox has the only whole copy of an event over the size limit, so its dead letter holds
+/// retention until an operator skips or drops it. Other dead letters hold nothing.
+pub async fn an_oversize_letter_holds_retention<H: StoreHarness>() {
+    for is_dropped in [false, true] {
+        let fixture = RetentionFixture::<H>::new().await;
+        let store = &fixture.store;
+        fixture.park(Entry::Record(fixture.records[0].clone())).await;
+        assert_eq!(store.find_holding_letter().await.expect("asked"), None);
+        let Record { position, appended_at, .. } = fixture.records[1].clone();
+        fixture.park(EventColumns::default().to_oversize(1 << 30, position, appended_at)).await;
+        let passed = if fixture.prunes_segments() { 10 } else { 9 };
+        fixture.advance_consumer("sink", passed).await;
+        let letters = store.list(&DeadLetterFilter::default(), None, 10).await.expect("listed");
+        let only = DeadLetterFilter { ids: vec![letters[1].id], ..DeadLetterFilter::default() };
+        assert_eq!(store.requeue(&only).await.expect("asked"), 0, "no relay can send it");
+        assert_eq!(store.find_holding_letter().await.expect("asked"), Some(letters[1].id));
+        assert!(!store.has_prunable(Duration::ZERO).await.expect("asked"));
+        let pruned = fixture.prune(ALL).await;
+        assert_eq!((pruned.events, pruned.more), (0, false));
+        assert_eq!(fixture.read_remaining().await.len(), 10);
+
+        let ended = if is_dropped { store.discard(&only).await } else { store.skip(&only).await };
+        assert_eq!(ended.expect("changed"), 1);
+        assert_eq!(store.find_holding_letter().await.expect("asked"), None);
+        assert_eq!(fixture.prune(ALL).await.events, passed as u64);
     }
 }
 

@@ -201,8 +201,9 @@ crate::codes! {
             "the sink reports a warning that no other check covers"
             or "follow the advice in the message";
         Delivery Problem LETTERS_OVERSIZE "letters.oversize"
-            "the event is never delivered, and later events of its key wait"
-            => "copy the row before retention deletes it, and send its content by other means";
+            "the event is never delivered, later events of its key wait, and retention deletes \
+                nothing while it is parked"
+            => "copy the event's row from the outbox, and send its content by other means";
         Delivery Problem FILE_READER "file.reader" "events wait until a program reads the pipe"
             => "for a named pipe, start its reader; for an unnamed pipe, restart both programs";
     }

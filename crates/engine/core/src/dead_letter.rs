@@ -219,6 +219,12 @@ impl Notice {
 }
 
 impl Malformed {
+    /// Returns whether the entry is over the size limit, and so has only its first bytes. The
+    /// stores' SQL recognises such an entry by the same beginning of its reason.
+    pub fn is_oversize(&self) -> bool {
+        split_reason(&self.reason).is_some_and(|(id, _)| id == LETTERS_OVERSIZE.id)
+    }
+
     /// Returns the reason's text and code. Only an entry over the size limit has a code.
     pub fn to_notice(&self) -> Notice {
         match split_reason(&self.reason) {

@@ -1,12 +1,15 @@
 //! Retention: deleting old events that every consumer has processed.
 //!
-//! Invariant: nothing after the slowest consumer's checkpoint is ever deleted, however old.
+//! Invariant: nothing after the slowest consumer's checkpoint is ever deleted, however old. No event
+//! at all is deleted while a parked dead letter lacks its content, because the event was over the
+//! size limit. A relay writes such a dead letter before its checkpoint, so a store must look for
+//! one after it has read the checkpoints, or in the same snapshot.
 
 use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::{HeldLease, Position, Result};
+use crate::{DeadLetterId, HeldLease, Position, Result};
 
 /// Which events may be deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,6 +58,13 @@ pub trait Retention: Send + Sync {
     async fn has_prunable(&self, keep: Duration) -> Result<bool> {
         let policy = RetentionPolicy { keep, batch: 1, dry_run: true };
         Ok(self.prune(None, &policy).await?.events > 0)
+    }
+
+    /// Returns the oldest dead letter that holds retention: it is parked, and its entry is
+    /// [over the size limit](crate::Malformed::is_oversize), so only the outbox has the content.
+    /// The default is for a store that cannot have such an entry.
+    async fn find_holding_letter(&self) -> Result<Option<DeadLetterId>> {
+        Ok(None)
     }
 
     /// Says why the last call of `prune` has kept events that it could have deleted, if it did.

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_core::{
-    Advance, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Error, HeldLease,
-    PartitionId, Position, Pruned, PruningDelay, RelayStore, Result, Retention, RetentionPolicy,
-    Successor, Tally,
+    Advance, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, DeadLetterId, Error,
+    HeldLease, PartitionId, Position, Pruned, PruningDelay, RelayStore, Result, Retention,
+    RetentionPolicy, Successor, Tally,
 };
 use postrider_postgres_session::log::WalPosition;
 use tokio::time::{sleep, timeout};
@@ -156,6 +156,10 @@ impl Retention for PostgresWal {
     async fn has_prunable(&self, keep: Duration) -> Result<bool> {
         let policy = RetentionPolicy { keep, batch: 1, dry_run: true };
         Ok(self.prune(None, &policy).await?.events > 0)
+    }
+
+    async fn find_holding_letter(&self) -> Result<Option<DeadLetterId>> {
+        self.store().find_holding_letter().await
     }
 
     fn explain_delay(&self) -> Option<PruningDelay> {

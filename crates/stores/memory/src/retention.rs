@@ -4,9 +4,13 @@
 //! checkpoint in a partition keeps all of that partition.
 
 use async_trait::async_trait;
-use postrider_core::{HeldLease, Pruned, Result, Retention, RetentionPolicy};
+use postrider_core::{
+    DeadLetterFilter, DeadLetterId, DeadLetterState, Entry, HeldLease, Pruned, Result, Retention,
+    RetentionPolicy,
+};
 
 use crate::MemoryStore;
+use crate::dead_letter_table::DeadLetterTable;
 use crate::outbox::{Outbox, Row};
 
 /// A partition's deque is shrunk when its capacity exceeds its length by this factor.
@@ -33,10 +37,11 @@ impl Retention for MemoryStore {
         // The removed rows are dropped after the lock is released, so that no reader or writer
         // waits while their payloads are freed.
         let mut removed = Vec::new();
+        let is_held = find_holding_letter(&tables.letters).is_some();
         for index in 0..outbox.partitions.len() {
             let partition = &outbox.partitions[index];
             let Some(passed) = tables.slowest_position(&partition.id) else { break };
-            let is_old = |row: &Row| now.since(row.ulid.time()) >= policy.keep;
+            let is_old = |row: &Row| !is_held && now.since(row.ulid.time()) >= policy.keep;
             let all = partition.rows.partition_point(|row| row.ulid <= passed && is_old(row));
             let count = all.min(left);
             left -= count;
@@ -53,6 +58,16 @@ impl Retention for MemoryStore {
         drop(removed);
         Ok(pruned)
     }
+
+    async fn find_holding_letter(&self) -> Result<Option<DeadLetterId>> {
+        Ok(find_holding_letter(&self.inner.tables().letters))
+    }
+}
+
+fn find_holding_letter(letters: &DeadLetterTable) -> Option<DeadLetterId> {
+    let parked = DeadLetterFilter { state: Some(DeadLetterState::Parked), ..Default::default() };
+    let is_oversize = |entry: &Entry| matches!(entry, Entry::Malformed(rest) if rest.is_oversize());
+    letters.select(&parked).find(|letter| is_oversize(&letter.entry)).map(|letter| letter.id)
 }
 
 fn remove_rows(outbox: &mut Outbox, index: usize, rows: usize, removed: &mut Vec<Row>) {

@@ -10,7 +10,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use postrider_core::store::{count_fitting, to_i64};
 use postrider_core::ulid::Ulid;
-use postrider_core::{HeldLease, PartitionId, Pruned, Result, Retention, RetentionPolicy};
+use postrider_core::{
+    DeadLetterId, HeldLease, PartitionId, Pruned, Result, Retention, RetentionPolicy,
+};
 
 use crate::connections::Session;
 use crate::idle_keys;
@@ -42,6 +44,14 @@ fn find_bound(state: &State, checkpoints: &[Row]) -> Result<Ulid> {
     Ok(bound)
 }
 
+/// Implements [`Retention::find_holding_letter`]. It locks nothing.
+async fn find_holding_letter(session: &mut Session<'_>) -> Result<Option<DeadLetterId>> {
+    let sql = "SELECT number FROM postrider_dead_letters FORCE INDEX (by_state)
+        WHERE state = 'parked' AND LEFT(malformed, 19) = '[letters.oversize] '
+        ORDER BY number LIMIT 1";
+    session.run(sql).await?.first().map(|row| row.read_count(0).map(DeadLetterId::new)).transpose()
+}
+
 /// Returns the positions and sizes of the oldest events that may be deleted.
 async fn list_expired(
     session: &mut Session<'_>,
@@ -62,6 +72,9 @@ async fn list_expired(
             break;
         }
         expired.push((row.read_position(0)?, row.read_size(1)?));
+    }
+    if !expired.is_empty() && find_holding_letter(session).await?.is_some() {
+        expired.clear();
     }
     Ok(expired)
 }
@@ -114,6 +127,10 @@ impl Retention for MySqlStore {
         let expired = list_expired(&mut session, &state, &policy, 1).await?;
         session.commit().await?;
         Ok(!expired.is_empty())
+    }
+
+    async fn find_holding_letter(&self) -> Result<Option<DeadLetterId>> {
+        find_holding_letter(&mut self.connect("read the dead letters").await?).await
     }
 }
 

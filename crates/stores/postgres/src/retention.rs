@@ -10,7 +10,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use postrider_core::store::{LeaseKey, fenced_error, to_i64};
 use postrider_core::{
-    HeldLease, Position, Pruned, PruningDelay, Result, Retention, RetentionPolicy,
+    DeadLetterId, HeldLease, Position, Pruned, PruningDelay, Result, Retention, RetentionPolicy,
 };
 use postrider_postgres_session::{Param, ReadCell, only_row};
 use tokio_postgres::Row;
@@ -49,6 +49,12 @@ const HAS_HIDDEN: &str = "SELECT EXISTS (SELECT FROM {schema}.{outbox_tick} AS t
     JOIN {schema}.{outbox} AS e ON e.seq <= t.seq_hi
         AND (e.seq <= t.floor OR pg_visible_in_snapshot(e.xid, t.snap))
     WHERE t.stamp = $1 OFFSET least($2, 100000))";
+
+/// Finds the oldest of the dead letters for which `outbox/horizon.sql` keeps the horizon in place.
+/// It blocks no writer.
+const FIND_HOLDING: &str = "SELECT min(d.number) FROM {schema}.dead_letter AS d
+    WHERE d.outbox = {outbox_text} AND d.state = 'parked'
+        AND left(d.malformed, 19) = '[letters.oversize] '";
 
 /// How often emptying a segment is tried while another session uses it. Reading a page takes a few
 /// milliseconds. A segment that stays in use is left for the next pruning.
@@ -170,6 +176,12 @@ impl Retention for PostgresStore {
             pruned.more = removed >= u64::from(batch);
         }
         Ok(pruned)
+    }
+
+    async fn find_holding_letter(&self) -> Result<Option<DeadLetterId>> {
+        let rows = self.query("read the dead letters", FIND_HOLDING, &[]).await?;
+        let number = only_row(&rows)?.cell::<Option<i64>>(0)?;
+        Ok(number.map(|number| DeadLetterId::new(number.unsigned_abs())))
     }
 
     fn explain_delay(&self) -> Option<PruningDelay> {

@@ -5,7 +5,7 @@
 //! event's `seq` and time are derived from it.
 
 use async_trait::async_trait;
-use postrider_core::{HeldLease, Pruned, Result, Retention, RetentionPolicy};
+use postrider_core::{DeadLetterId, HeldLease, Pruned, Result, Retention, RetentionPolicy};
 use rusqlite::{Connection, Transaction};
 
 use crate::clock::to_ms;
@@ -20,6 +20,15 @@ use crate::{SqliteStore, documents, positions};
 const CHECKPOINTS: &str = "SELECT n.consumer, c.position, ifnull(c.ended, 0)
     FROM (SELECT DISTINCT consumer FROM main.postrider_checkpoint) n
     LEFT JOIN main.postrider_checkpoint c ON c.consumer = n.consumer AND c.partition = ?1";
+
+/// Implements [`Retention::find_holding_letter`].
+fn find_holding_letter(tx: &Connection) -> Result<Option<DeadLetterId>> {
+    let sql = "SELECT min(number) FROM main.postrider_dead_letter
+        WHERE state = 'parked' AND substr(malformed, 1, 19) = '[letters.oversize] '";
+    let number = prepare(tx, "read the dead letters", sql)?
+        .read_row([], |row| row.get::<_, Option<i64>>(0))?;
+    Ok(number.map(|number| DeadLetterId::new(number.unsigned_abs())))
+}
 
 /// Returns the `seq` that every consumer has passed in a partition, or `None` without consumers.
 fn find_slowest(tx: &Connection, partition: &Partition) -> Result<Option<i64>> {
@@ -71,7 +80,7 @@ pub(crate) fn prune(tx: &Transaction<'_>, policy: &RetentionPolicy, now_ms: i64)
     let newest = read_head(tx)?.unwrap_or_default();
     // An event may be pruned if it is older than `keep` and is not the newest.
     let old = positions::find_last_before(tx, now_ms.saturating_sub(to_ms(policy.keep)) + 1)?;
-    let old = old.min(newest.seq - 1);
+    let old = if find_holding_letter(tx)?.is_some() { 0 } else { old.min(newest.seq - 1) };
     let mut left = i64::from(policy.batch.max(1));
     for partition in partitions::list_all(tx)? {
         let Some(passed) = find_slowest(tx, &partition)? else { break };
@@ -110,5 +119,9 @@ impl Retention for SqliteStore {
             Ok(pruned)
         })
         .await
+    }
+
+    async fn find_holding_letter(&self) -> Result<Option<DeadLetterId>> {
+        self.read_tx(|tx| find_holding_letter(tx)).await
     }
 }

@@ -5,7 +5,7 @@
 
 use async_trait::async_trait;
 use postrider_core::store::{LeaseKey, to_i64};
-use postrider_core::{HeldLease, Pruned, Result, Retention, RetentionPolicy};
+use postrider_core::{DeadLetterId, HeldLease, Pruned, Result, Retention, RetentionPolicy};
 
 use crate::SqlServerStore;
 use crate::connections::Param;
@@ -40,6 +40,12 @@ impl Retention for SqlServerStore {
             horizon,
             more: get_number(&row, 1, "more")? != 0 || documents >= i64::from(batch),
         })
+    }
+
+    async fn find_holding_letter(&self) -> Result<Option<DeadLetterId>> {
+        let rows = self.select("read the dead letters", sql::RETENTION_HOLD, &[]).await?;
+        let number = rows.first().map(|row| get_number(row, 0, "number")).transpose()?;
+        Ok(number.map(|number| DeadLetterId::new(number.unsigned_abs())))
     }
 }
 

@@ -74,6 +74,7 @@ texts! {
     PARTITION_SUCCESSORS = "partition_successors";
     PARTITIONS_OF_CONSUMER = "partitions_of_consumer";
     RATE_RESERVE = "rate_reserve";
+    RETENTION_HOLD = "retention_hold";
     RETENTION_PRUNE = "retention_prune";
     ROLLBACK = "rollback";
     SESSION = "session";

@@ -78,12 +78,15 @@ fn check_pipe() {
 fn check_oversize_row() {
     let case = Case::start(TO_FILE);
     let remedy = case.expect(16 * MIB + 1, "letters.oversize");
+    let status = || case.installation.home.postrider(&["status"]).expect(0).out;
+    assert!(status().contains("dead letter 1 holds retention"), "{}", status());
     case.installation.run_shell(&format!(
         "{} --yes",
         extract_between(&remedy, "postrider dead-letters skip", "")
     ));
     case.installation.home.append(&[("a", "Next")]);
     case.finish("");
+    assert!(!status().contains("holds retention"), "{}", status());
     assert_eq!(case.installation.examine().get("letters.oversize", "result"), "note");
 }
 

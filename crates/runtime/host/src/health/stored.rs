@@ -29,6 +29,9 @@ pub async fn read_warnings(
     let failing = Vec::from_iter(reasons.iter().filter_map(|reason| reason.sink.clone()));
     let setups = progress.read_setups(opened, config).await;
     let mut warnings = progress.find_warnings(config, &failing, &setups);
+    if progress.any_parked {
+        warnings.extend(describe_held_retention(opened, config).await);
+    }
     if let Some(log) = log.filter(|log| log.reader.is_none()) {
         warnings.extend(explain_idle_slot(opened, log, progress.has_relay()).await);
     }
@@ -41,6 +44,20 @@ pub async fn read_warnings(
         warnings.extend(describe_unread(opened).await);
     }
     reasons.iter().map(Reason::to_notice).chain(warnings).collect()
+}
+
+/// Names the dead letter that keeps retention from deleting events. A parked dead letter has a
+/// warning already, so a failed read is ignored.
+async fn describe_held_retention(opened: &OpenSource, config: &Config) -> Option<Notice> {
+    let id = opened.store.retention.find_holding_letter().await.ok()??.get();
+    let (code, selection) = (codes::LETTERS_OVERSIZE, config.format_selection());
+    let problem = format!(
+        "dead letter {id} holds retention, so the outbox grows: its event was too large to copy"
+    );
+    Some(code.notice(problem).with_remedy(format!(
+        "{}; then run postrider dead-letters skip --id {id}{selection}",
+        code.remedy
+    )))
 }
 
 /// Returns whether a sink without a checkpoint starts at the oldest event. That is the default, so

@@ -530,6 +530,7 @@ postrider_conformance::store_suite!(
     too_many_events_are_refused_whole = "the harness bypasses the store's append",
     an_event_and_the_business_row_share_one_fate = "there are no rows beside documents",
     the_largest_payload_comes_back_whole = "a document holds at most 2 MB",
+    an_oversize_letter_holds_retention = "a document holds at most 2 MB",
     a_late_commit_is_not_skipped = "a record has several positions",
     concurrent_readers_agree = "a record has several positions",
     a_replay_is_identical_from_every_record = "a record has several positions",

@@ -73,6 +73,10 @@ $body$;
 
 -- Returns the newest tick that all consumers have finished and that is at least keep_ms old, or
 -- else the oldest tick. Events are older than their tick, so all events up to it may be deleted.
+--
+-- It is always the oldest tick while a parked dead letter lacks its content, because its event is
+-- over the size limit. A relay writes that dead letter before its checkpoint, so the checkpoints
+-- are read first.
 CREATE OR REPLACE FUNCTION {schema}.{outbox_forgettable}(keep_ms bigint)
 RETURNS {schema}.{outbox_tick}
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp SET row_security = off AS $body$
@@ -81,6 +85,11 @@ DECLARE
     cutoff_ms bigint := floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint - keep_ms;
     target    {schema}.{outbox_tick}%ROWTYPE;
 BEGIN
+    IF EXISTS (SELECT FROM {schema}.dead_letter AS d WHERE d.outbox = {outbox_text}
+        AND d.state = 'parked' AND left(d.malformed, 19) = '[letters.oversize] ')
+    THEN
+        passed := NULL;
+    END IF;
     SELECT * INTO target FROM {schema}.{outbox_tick} AS t
         WHERE t.stamp <= passed AND t.stamp < (greatest(cutoff_ms, 0) + 1) << 16
         ORDER BY t.stamp DESC LIMIT 1;

@@ -45,6 +45,11 @@ begin
         left join [changefeed].[checkpoint] as c
             on c.consumer = n.consumer and c.[partition] = @partition) as q
         order by q.[position]);
+    -- A parked dead letter whose event is over the size limit keeps all events. A relay writes it
+    -- before its checkpoint, so the checkpoints are read first.
+    if exists (select 1 from [changefeed].[dead_letter]
+        where state = 'parked' and left(malformed, 19) = N'[letters.oversize] ')
+        set @upto = null;
     set @deleted = 0;
     set @batch = case when @remaining > 10000 then 10000 else @remaining end;
     if @upto is not null and @P7 = 1
