@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::duties::Agenda;
 use crate::relay::Relay;
-use crate::status::STALL_AFTER;
+use crate::status::{RelayStatus, STALL_AFTER};
 
 /// The shortest wait between two checks of what is left to deliver. The wait is a tenth of the time
 /// since the run began.
@@ -30,6 +30,9 @@ const MAX_POLL: Duration = Duration::from_secs(1);
 /// How long the last check of what is left to deliver may take. That check follows the drain.
 /// The duties get as long once the run is stopped.
 const LAST_POLL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a run waits for other events while a destination is unsafe. Only an operator can end
+/// that wait.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What is left after [`Relay::run_once`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,7 +67,8 @@ impl Relay {
     /// Delivers the events that are committed or due now, releases its leases, and does a steady
     /// relay's other duties, such as pruning. It ends early at `stop`, or when delivery has made no
     /// progress for `lease_ttl` plus the longest `publish_timeout`, which counts as at least 20 s.
-    /// With [`has_deadline`](crate::RelayOptions::has_deadline), only `stop` ends it early.
+    /// With [`has_deadline`](crate::RelayOptions::has_deadline), only `stop` ends it early. A run
+    /// does not wait for events whose sink is paused, or whose destination is unsafe.
     ///
     /// A run may overlap with other runs, and with a relay that runs continuously.
     ///
@@ -132,6 +136,7 @@ struct Watcher {
     store: RelayStore,
     clock: Arc<dyn Clock>,
     sinks: Vec<ConsumerName>,
+    status: RelayStatus,
     controls: watch::Receiver<Arc<[ActiveControl]>>,
     /// The run ends after this long without progress. It is longer than `lease_ttl`, so that the
     /// leases of a killed relay expire first, and leaves time for one call of the slowest sink.
@@ -159,6 +164,7 @@ impl Watcher {
             store: relay.store.clone(),
             clock: Arc::clone(&relay.clock),
             sinks: entries.iter().map(|entry| entry.options.name.clone()).collect(),
+            status: relay.status(),
             controls: relay.status().watch_controls(),
             stall_timeout: relay
                 .options
@@ -209,12 +215,13 @@ impl Watcher {
                 Err(error) => wait = retry.record_failure(error, now),
             }
             self.error = result.err();
-            let is_all_paused =
-                !self.behind.is_empty() && self.behind.keys().all(|pair| self.is_paused(pair));
+            let needs_operator =
+                |pair| self.is_paused(pair) || self.status.is_only_refused(pair, REFUSAL_TIMEOUT);
+            let is_all_held = !self.behind.is_empty() && self.behind.keys().all(needs_operator);
             let is_stalled = now.saturating_sub(self.moved_at) >= self.stall_timeout;
             let is_hopeless = !self.has_deadline
                 || self.error.as_ref().is_some_and(|error| !error.is_retryable());
-            if is_all_paused || is_stalled && is_hopeless {
+            if is_all_held || is_stalled && is_hopeless {
                 break;
             }
             stop.run_until_cancelled(self.clock.sleep(wait)).await;

@@ -45,6 +45,16 @@ impl Item {
         }
     }
 
+    /// Returns a number that is lower for an older item. Dead letters come before all events from
+    /// the source, in the order in which they were written.
+    pub(super) fn rank(&self) -> u64 {
+        const FIRST_OF_FEED: u64 = 1 << 63;
+        match self.origin {
+            Origin::Feed(seq) => FIRST_OF_FEED + seq,
+            Origin::DeadLetter(id) => id.get().min(FIRST_OF_FEED - 1),
+        }
+    }
+
     pub(super) fn can_be_sent(&self) -> bool {
         self.sendable && !self.withheld
     }

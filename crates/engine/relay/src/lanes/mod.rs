@@ -1,14 +1,16 @@
 //! Lanes: one queue of events for each key. At most one call at a time carries events of a lane.
 //!
 //! Invariant: a lane's events leave from its front, in order. While a call carries events of a
-//! lane, the lane is not ready for another call.
+//! lane, the lane is not ready for another call. Among the ready lanes whose first event was not tried
+//! yet, the lane with the oldest first event goes first, so that the checkpoint follows closely.
 
 mod attempts;
 mod item;
+mod queue;
 mod take;
 mod waiting;
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::HashSet;
 use std::time::Duration;
 
 use hashbrown::HashTable;
@@ -18,6 +20,8 @@ use slab::Slab;
 use crate::store::ops::measure_log;
 pub(crate) use attempts::{Blame, LaneAttempts};
 pub(crate) use item::{Item, Origin};
+use queue::{LaneQueue, Queued};
+use take::Pick;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum LaneState {
@@ -79,23 +83,21 @@ pub(crate) struct Lanes {
     hasher: ahash::RandomState,
     by_key: HashTable<usize>,
     /// The ready lanes whose first event was not tried yet.
-    ready: VecDeque<usize>,
+    ready: LaneQueue,
     /// The ready lanes whose first event has failed before.
-    retries: VecDeque<usize>,
+    retries: LaneQueue,
+    /// How many lanes have entered `retries` so far.
+    turns: u64,
+    /// The lanes of the call that is being filled. The list is reused, because a sink that takes
+    /// one event in each call would otherwise cost an allocation for each event.
+    picks: Vec<Pick>,
     bytes: usize,
     dead_letters: usize,
     unsendable: usize,
     log_bytes: usize,
-    is_oldest_first: bool,
 }
 
 impl Lanes {
-    /// Creates lanes that are served by the age of their first events instead of in turn. Under a
-    /// rate limit, keys with few events would otherwise run minutes ahead of the checkpoint.
-    pub(crate) fn oldest_first() -> Self {
-        Self { is_oldest_first: true, ..Self::default() }
-    }
-
     /// Puts an entry at the end of its key's lane.
     ///
     /// # Panics
@@ -124,15 +126,16 @@ impl Lanes {
 
     fn enqueue(&mut self, lane: usize) {
         let kind = self.call_kind(lane);
-        // Retries are always served in turn. Otherwise old events that always fail could use up the
-        // rate limit.
-        if self.is_oldest_first && kind == CallKind::First {
-            let seq = |lane| self.head(LaneId(lane)).seq();
-            let at = self.ready.partition_point(|&other| seq(other) <= seq(lane));
-            self.ready.insert(at, lane);
-        } else {
-            self.queue_mut(kind).push_back(lane);
-        }
+        let rank = match kind {
+            CallKind::First => self.head(LaneId(lane)).rank(),
+            // Retries are served in turn. Otherwise old events that always fail could keep all
+            // other retries waiting.
+            CallKind::Retry => {
+                self.turns += 1;
+                self.turns
+            }
+        };
+        self.queue_mut(kind).push(Queued { rank, lane });
     }
 
     /// Returns whether the lane's next call is a first attempt or a retry. A dead letter that had
@@ -143,11 +146,11 @@ impl Lanes {
         if tried { CallKind::Retry } else { CallKind::First }
     }
 
-    fn queue(&self, kind: CallKind) -> &VecDeque<usize> {
+    fn queue(&self, kind: CallKind) -> &LaneQueue {
         if kind == CallKind::First { &self.ready } else { &self.retries }
     }
 
-    fn queue_mut(&mut self, kind: CallKind) -> &mut VecDeque<usize> {
+    fn queue_mut(&mut self, kind: CallKind) -> &mut LaneQueue {
         if kind == CallKind::First { &mut self.ready } else { &mut self.retries }
     }
 
@@ -273,7 +276,7 @@ impl Lanes {
 
     /// Returns whether the first item of any ready lane satisfies `wanted`.
     pub(crate) fn has_ready_where(&self, wanted: impl Fn(&Item) -> bool) -> bool {
-        self.ready.iter().chain(&self.retries).any(|&lane| wanted(self.head(LaneId(lane))))
+        self.ready.list().chain(self.retries.list()).any(|lane| wanted(self.head(LaneId(lane))))
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -307,7 +310,7 @@ impl Lanes {
     }
 
     pub(crate) fn has_ready(&self, kind: CallKind) -> bool {
-        !self.queue(kind).is_empty()
+        self.queue(kind).len() > 0
     }
 
     /// Counts the ready lanes whose first event was not tried yet.

@@ -2,13 +2,45 @@
 //!
 //! Invariant: a lane that was taken for a call counts as in flight, so no other call takes it.
 //! Retries and first attempts never share a call.
+//!
+//! A call takes the oldest events. If the sink takes whole chains, these are cut at a *cutoff*,
+//! below which lie about as many events as all concurrent calls can carry. Without it, one key's
+//! long chain would run far ahead of the checkpoint. With a nearer one, a single call would take
+//! all keys, and leave none for the other calls.
 
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use postrider_core::{Capabilities, Chain, Entry, Record};
 
-use postrider_core::{Capabilities, Chain, Entry};
+use super::{CallKind, Chains, Item, LaneAttempts, LaneId, LaneState, Lanes, Queued};
 
-use super::{CallKind, Chains, Item, LaneAttempts, LaneId, LaneState, Lanes};
+/// A lane in the call that is being filled.
+#[derive(Debug)]
+pub(super) struct Pick {
+    queued: Queued,
+    /// How many items the call takes from the lane's front.
+    count: usize,
+    /// The most items that it may take.
+    most: usize,
+    /// The item that it may take next.
+    next: Option<usize>,
+}
+
+/// What still fits into the call that is being filled.
+struct Room {
+    records: usize,
+    bytes: usize,
+    is_call_empty: bool,
+}
+
+impl Room {
+    /// Makes room for an item, and returns whether it fits. The first item always does. One that
+    /// does not fit closes the call, so that newer, smaller events do not pass it.
+    fn admit(&mut self, bytes: usize) -> bool {
+        let fits = std::mem::take(&mut self.is_call_empty) || bytes <= self.bytes;
+        self.records = if fits { self.records - 1 } else { 0 };
+        self.bytes = self.bytes.saturating_sub(bytes);
+        fits
+    }
+}
 
 impl Lanes {
     /// Takes ready lanes into one call, either first attempts or retries, up to the sink's limits.
@@ -17,55 +49,82 @@ impl Lanes {
         &mut self,
         kind: CallKind,
         limits: &Capabilities,
-        records: &mut Vec<postrider_core::Record>,
+        records: &mut Vec<Record>,
         fits: impl Fn(&Item) -> bool,
     ) -> Chains {
+        let mut picks = std::mem::take(&mut self.picks);
+        self.pick_lanes(kind, limits, &mut picks, &fits);
+        records.reserve(picks.iter().map(|pick| pick.count).sum());
         let mut chains = Chains::default();
-        let mut bytes = 0;
-        let mut passed = 0;
-        for lanes_left in (1..=self.queue_mut(kind).len()).rev() {
-            if records.len() >= limits.max_batch_records || bytes >= limits.max_batch_bytes {
-                break;
-            }
-            let lane = self.queue_mut(kind).pop_front().expect("counted");
-            let room = limits.max_batch_records - records.len();
-            let most = match limits.chain {
-                Chain::One => 1,
-                Chain::InTurn => (room / lanes_left).max(1),
-                Chain::Many => room,
-            };
-            let mut taken = 0;
-            let mut at = Some(self.lanes[lane].head);
-            while let Some(index) = at
-                && taken < most
-            {
-                let item = &self.items[index];
-                let Entry::Record(record) = &item.entry else { break };
-                if !item.can_be_sent() {
-                    break;
-                }
-                let cost = item.entry.cost_bytes();
-                let full = !records.is_empty() && bytes + cost > limits.max_batch_bytes;
-                if full || !fits(item) {
-                    break;
-                }
-                bytes += cost;
-                records.push(record.clone());
-                taken += 1;
-                at = item.next;
-            }
-            if taken == 0 {
-                self.queue_mut(kind).push_back(lane);
-                passed += 1;
+        for Pick { queued, count, .. } in picks.drain(..) {
+            if count == 0 {
+                self.queue_mut(kind).push(queued);
                 continue;
             }
-            self.lanes[lane].state = LaneState::InFlight;
-            chains.taken.push((LaneId(lane), taken));
+            for item in self.list_items(queued.lane).take(count) {
+                let Entry::Record(record) = &item.entry else { unreachable!("it can be sent") };
+                records.push(record.clone());
+            }
+            self.lanes[queued.lane].state = LaneState::InFlight;
+            chains.taken.push((LaneId(queued.lane), count));
         }
-        if self.is_oldest_first {
-            self.queue_mut(kind).rotate_right(passed);
-        }
+        self.picks = picks;
         chains
+    }
+
+    /// Takes lanes out of their queue and chooses their items, until the call is full or no item is
+    /// left. Each round moves the cutoff on, from the oldest item that is left.
+    fn pick_lanes(
+        &mut self,
+        kind: CallKind,
+        limits: &Capabilities,
+        picks: &mut Vec<Pick>,
+        fits: &impl Fn(&Item) -> bool,
+    ) {
+        let Capabilities { max_batch_records: records, max_batch_bytes: bytes, chain, .. } =
+            *limits;
+        let span = match chain {
+            Chain::One | Chain::InTurn => u64::MAX,
+            Chain::Many => records.saturating_mul(limits.max_in_flight.max(1)) as u64,
+        };
+        let Self { items, lanes, ready, retries, .. } = self;
+        let queue = if kind == CallKind::First { ready } else { retries };
+        let grow = |pick: &mut Pick, cutoff: u64, room: &mut Room| {
+            while room.records > 0
+                && let Some(item) = pick.next.map(|at| &items[at])
+                && item.rank() < cutoff
+            {
+                let is_taken =
+                    item.can_be_sent() && fits(item) && room.admit(item.entry.cost_bytes());
+                pick.count += usize::from(is_taken);
+                pick.next = item.next.filter(|_| is_taken && pick.count < pick.most);
+            }
+        };
+        let mut room = Room { records, bytes, is_call_empty: true };
+        while room.records > 0 {
+            let head = queue.peek().map(|first| lanes[first.lane].head);
+            let left = picks.iter().filter_map(|pick| pick.next).chain(head);
+            let Some(oldest) = left.map(|at| items[at].rank()).min() else { return };
+            let cutoff = oldest.saturating_add(span);
+            picks.iter_mut().for_each(|pick| grow(pick, cutoff, &mut room));
+            while room.records > 0
+                && let Some(queued) = queue.pop_if(|lane| items[lanes[lane].head].rank() < cutoff)
+            {
+                let most = match chain {
+                    Chain::One => 1,
+                    Chain::InTurn => room.records.div_ceil(queue.len() + 1),
+                    Chain::Many => room.records,
+                };
+                let mut pick = Pick { queued, count: 0, most, next: Some(lanes[queued.lane].head) };
+                grow(&mut pick, cutoff, &mut room);
+                // Another lane of this length would be cut short, although it could fill a
+                // concurrent call. So this lane takes the rest.
+                if room.records < pick.count {
+                    grow(&mut pick, cutoff.saturating_add(span), &mut room);
+                }
+                picks.push(pick);
+            }
+        }
     }
 
     /// Counts the items that one call could carry, whatever their size.
@@ -76,49 +135,22 @@ impl Lanes {
         fits: impl Fn(&Item) -> bool,
     ) -> usize {
         let most_of_lane = if limits.chain == Chain::One { 1 } else { usize::MAX };
-        let chains = self.queue(kind).iter().flat_map(|&lane| {
+        let chains = self.queue(kind).list().flat_map(|lane| {
             let items = self.list_items(lane).take(most_of_lane);
             items.take_while(|&item| item.can_be_sent() && fits(item))
         });
         chains.take(limits.max_batch_records).count()
     }
 
-    /// Lists the items that one call could carry, oldest first, whatever their size.
-    pub(crate) fn list_sendable(
-        &self,
-        kind: CallKind,
-        limits: &Capabilities,
-        fits: impl Fn(&Item) -> bool,
-    ) -> impl Iterator<Item = &Item> {
-        let Capabilities { max_batch_records: most, chain, .. } = *limits;
-        let rank = move |at: usize| {
-            let item = &self.items[at];
-            (item.can_be_sent() && fits(item)).then(|| Reverse((item.seq(), at)))
-        };
-        let heads = self.queue(kind).iter().filter_map(|&lane| rank(self.lanes[lane].head));
-        let mut next: BinaryHeap<_> = heads.take(most).collect();
-        let merged = std::iter::from_fn(move || {
-            let Reverse((_, at)) = next.pop()?;
-            if chain != Chain::One {
-                next.extend(self.items[at].next.and_then(&rank));
-            }
-            Some(&self.items[at])
-        });
-        merged.take(most)
-    }
-
-    /// Takes a ready lane whose first entry can't be sent: it is malformed, too large, paused or
-    /// skipped. The lane then counts as in flight.
-    pub(crate) fn take_unsendable(&mut self) -> Option<LaneId> {
+    /// Takes the ready lanes whose first entry can't be sent: it is malformed, too large, paused or
+    /// skipped. The lanes then count as in flight.
+    pub(crate) fn take_unsendable(&mut self) -> Vec<LaneId> {
         if self.unsendable == 0 {
-            return None;
+            return Vec::new();
         }
-        let unsendable = |&lane: &usize| !self.items[self.lanes[lane].head].can_be_sent();
-        let find = |kind| Some((kind, self.queue(kind).iter().position(unsendable)?));
-        let (kind, at) = find(CallKind::First).or_else(|| find(CallKind::Retry))?;
-        let lane = self.queue_mut(kind).remove(at).expect("just found");
-        self.lanes[lane].state = LaneState::InFlight;
-        Some(LaneId(lane))
+        let mut taken = self.take_where(CallKind::First, |item, _| !item.can_be_sent());
+        taken.extend(self.take_where(CallKind::Retry, |item, _| !item.can_be_sent()));
+        taken
     }
 
     /// Takes the `wanted` lanes out of the queue of retries; they count as in flight from now on. A
@@ -128,19 +160,19 @@ impl Lanes {
         &mut self,
         wanted: impl Fn(&Item, &LaneAttempts) -> bool,
     ) -> Vec<LaneId> {
-        let items = &self.items;
-        let lanes = &mut self.lanes;
-        let mut taken = Vec::new();
-        self.retries.retain(|&id| {
-            let lane = &mut lanes[id];
-            let is_taken = items[lane.head].can_be_sent() && wanted(&items[lane.head], &lane.tries);
-            if is_taken {
-                lane.state = LaneState::InFlight;
-                taken.push(LaneId(id));
-            }
-            !is_taken
-        });
-        taken
+        self.take_where(CallKind::Retry, |item, tries| item.can_be_sent() && wanted(item, tries))
+    }
+
+    fn take_where(
+        &mut self,
+        kind: CallKind,
+        wanted: impl Fn(&Item, &LaneAttempts) -> bool,
+    ) -> Vec<LaneId> {
+        let Self { items, lanes, ready, retries, .. } = self;
+        let queue = if kind == CallKind::First { ready } else { retries };
+        let taken = queue.extract(|lane| wanted(&items[lanes[lane].head], &lanes[lane].tries));
+        taken.iter().for_each(|one| lanes[one.lane].state = LaneState::InFlight);
+        taken.iter().map(|one| LaneId(one.lane)).collect()
     }
 }
 
@@ -149,9 +181,7 @@ mod tests {
     use super::*;
     use crate::lanes::Origin;
     use crate::window::Seq;
-    use postrider_core::{
-        Event, EventId, EventType, Key, NewEvent, Position, Record, Timestamp, Topic,
-    };
+    use postrider_core::{Event, EventId, EventType, Key, NewEvent, Position, Timestamp, Topic};
 
     const MANY: Capabilities = Capabilities {
         max_event_bytes: None,
@@ -233,7 +263,7 @@ mod tests {
         let in_turn = Capabilities { chain: Chain::InTurn, max_batch_records: 7, ..MANY };
         let counts = |chains: &Chains| chains.taken.iter().map(|(_, n)| *n).collect::<Vec<_>>();
         let chains = lanes.take(CallKind::First, &in_turn, &mut Vec::new(), |_| true);
-        assert_eq!(counts(&chains), [2, 2, 3]);
+        assert_eq!(counts(&chains), [3, 2, 2]);
         lanes.make_ready(chains.taken[0].0);
         let alone = lanes.take(CallKind::First, &in_turn, &mut Vec::new(), |_| true);
         assert_eq!(counts(&alone), [6], "nobody else waits");
@@ -260,20 +290,54 @@ mod tests {
     }
 
     #[test]
-    fn what_is_listed_and_counted_is_what_a_call_could_carry() {
+    fn what_is_counted_is_what_a_call_could_carry() {
         let mut lanes = Lanes::default();
         for (seq, key) in (0..).zip(["a", "a", "b", "a", "b", "a"]) {
             push(&mut lanes, key, seq);
         }
         let one = Capabilities { chain: Chain::One, ..MANY };
-        for (limits, below, expected) in
-            [(MANY, 9, &[0, 1, 2, 3][..]), (MANY, 2, &[0, 1]), (one, 9, &[0, 2])]
-        {
+        for (limits, below, expected) in [(MANY, 9, 4), (MANY, 2, 2), (one, 9, 2)] {
             let fits = |item: &Item| item.seq() < Some(below);
-            let listed = lanes.list_sendable(CallKind::First, &limits, fits);
-            assert_eq!(Vec::from_iter(listed.filter_map(Item::seq)), expected);
-            assert_eq!(lanes.count_sendable(CallKind::First, &limits, fits), expected.len());
+            assert_eq!(lanes.count_sendable(CallKind::First, &limits, fits), expected);
         }
+    }
+
+    /// Takes one call, and returns how many items it has of each lane.
+    fn take_counts(lanes: &mut Lanes, limits: &Capabilities) -> Vec<usize> {
+        let chains = lanes.take(CallKind::First, limits, &mut Vec::new(), |_| true);
+        chains.taken.iter().map(|(_, count)| *count).collect()
+    }
+
+    #[test]
+    fn a_chain_ends_where_the_older_events_of_other_keys_begin() {
+        let mut lanes = Lanes::default();
+        (0..400).for_each(|seq| push(&mut lanes, &format!("k{}", seq % 10), seq));
+        assert_eq!(
+            take_counts(&mut lanes, &Capabilities { max_batch_records: 20, ..MANY }),
+            [2; 10]
+        );
+    }
+
+    #[test]
+    fn all_concurrent_calls_are_full_if_there_are_as_many_keys() {
+        let limits = Capabilities { max_batch_records: 100, max_in_flight: 4, ..MANY };
+        for keys in (4..20).chain([99, 150, 1_000]) {
+            let mut lanes = Lanes::default();
+            (0..2_000).for_each(|seq| push(&mut lanes, &format!("k{}", seq % keys), seq));
+            for call in 0..4 {
+                let events: usize = take_counts(&mut lanes, &limits).iter().sum();
+                assert_eq!(events, 100, "call {call} with {keys} keys");
+            }
+        }
+    }
+
+    #[test]
+    fn a_call_is_filled_from_events_that_lie_far_apart() {
+        let mut lanes = Lanes::default();
+        for (seq, key) in (0..).step_by(1_000).zip(["a", "b", "a", "c", "a", "d"]) {
+            push(&mut lanes, key, seq);
+        }
+        assert_eq!(take_counts(&mut lanes, &MANY), [2, 1, 1]);
     }
 
     #[test]

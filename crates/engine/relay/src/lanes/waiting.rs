@@ -55,17 +55,25 @@ impl Lanes {
     /// Takes each ready lane whose first item satisfies `wanted` out of its queue, and marks the
     /// lane as waiting.
     pub(crate) fn make_ready_wait(&mut self, wanted: impl Fn(&Item) -> bool) {
-        let items = &self.items;
-        let lanes = &mut self.lanes;
         for queue in [&mut self.ready, &mut self.retries] {
-            queue.retain(|&lane| {
-                let lane = &mut lanes[lane];
-                let waits = wanted(&items[lane.head]);
-                if waits {
-                    lane.state = LaneState::Waiting;
-                }
-                !waits
-            });
+            for one in queue.extract(|lane| wanted(&self.items[self.lanes[lane].head])) {
+                self.lanes[one.lane].state = LaneState::Waiting;
+            }
+        }
+    }
+
+    /// Returns whether the first item of any lane in flight satisfies `wanted`.
+    pub(crate) fn has_in_flight_where(&self, wanted: impl Fn(&Item) -> bool) -> bool {
+        let mut lanes = self.lanes.iter().map(|(_, lane)| lane);
+        lanes.any(|lane| lane.state == LaneState::InFlight && wanted(&self.items[lane.head]))
+    }
+
+    /// Marks all lanes in flight as waiting, after their calls were cancelled.
+    pub(crate) fn make_in_flight_wait(&mut self) {
+        for (_, lane) in &mut self.lanes {
+            if lane.state == LaneState::InFlight {
+                lane.state = LaneState::Waiting;
+            }
         }
     }
 

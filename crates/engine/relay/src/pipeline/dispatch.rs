@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use postrider_core::{Chain, Record};
+use postrider_core::Record;
 
 use super::Pipeline;
 use super::settle::Cause;
@@ -29,14 +29,7 @@ impl Pipeline {
             // successors, whose relays may be running already.
             return;
         }
-        while let Some(lane) = self.lanes.take_unsendable() {
-            if !self.withhold_head(lane) {
-                let entry = &self.lanes.head(lane).entry;
-                let error = self.publisher.unsendable_error(entry, &*self.context.sink);
-                let jitter = self.backoffs.draw_jitter();
-                self.handle_failure(lane, error, Cause::Unsendable, jitter);
-            }
-        }
+        self.settle_unsendable();
         if self.phase.is_halting() {
             return;
         }
@@ -45,6 +38,24 @@ impl Pipeline {
         while self.publisher.in_flight() < self.outage.circuit.call_limit(now, most) {
             if !self.calls.next_kinds().into_iter().any(|kind| self.try_call(kind, now)) {
                 return;
+            }
+        }
+    }
+
+    /// Parks, skips or halts for each ready lane whose first entry can't be sent.
+    fn settle_unsendable(&mut self) {
+        loop {
+            let lanes = self.lanes.take_unsendable();
+            if lanes.is_empty() {
+                return;
+            }
+            for lane in lanes {
+                if !self.withhold_head(lane) {
+                    let entry = &self.lanes.head(lane).entry;
+                    let error = self.publisher.unsendable_error(entry, &*self.context.sink);
+                    let jitter = self.backoffs.draw_jitter();
+                    self.handle_failure(lane, error, Cause::Unsendable, jitter);
+                }
             }
         }
     }
@@ -85,7 +96,7 @@ impl Pipeline {
     /// Takes the events of one call from the lanes. If the sink has a rate limit and no permit is
     /// left, it takes no events and requests permits.
     fn take_events(&mut self, kind: CallKind, records: &mut Vec<Record>, now: Duration) -> Chains {
-        let gaps_below = if self.phase.is_running() { Seq::MAX } else { self.gaps_below() };
+        let gaps_below = if self.phase.is_running() { Seq::MAX } else { self.gaps_below(now) };
         let fits = |item: &Item| match item.origin {
             Origin::Feed(seq) => seq < gaps_below,
             Origin::DeadLetter(_) => gaps_below == Seq::MAX,
@@ -103,11 +114,9 @@ impl Pipeline {
             return Chains::default();
         }
         limits.max_batch_records = limits.max_batch_records.min(permits.count(now));
-        let newest = self.lanes.list_sendable(kind, &limits, fits).filter_map(Item::seq).max();
-        // Take only the oldest events. Otherwise one key's long chain would use all permits, and
-        // run far ahead of the other keys.
-        let is_old = |item: &Item| limits.chain != Chain::Many || item.seq() <= newest;
-        let chains = self.lanes.take(kind, &limits, records, |item| fits(item) && is_old(item));
+        // The permits pay for one call, so no events need to be left for concurrent calls.
+        limits.max_in_flight = 1;
+        let chains = self.lanes.take(kind, &limits, records, fits);
         permits.spend(records.len());
         chains
     }

@@ -19,11 +19,14 @@ pub(super) struct FailureLog {
     pauses: LogLimit,
     /// The lane whose event the status shows as the oldest failure, and when it first failed.
     oldest: Option<(LaneId, Duration)>,
+    /// The same for the event that the status shows as waiting for an unsafe destination.
+    refused: Option<(LaneId, Duration)>,
 }
 
 impl FailureLog {
     /// Shows a lane's first event in the status, unless another has been failing for longer. A
-    /// throttled event is left out, because it only waits for its turn.
+    /// throttled event is left out, because it only waits for its turn. So is an event whose
+    /// destination is unsafe.
     pub(super) fn show_oldest(
         &mut self,
         context: &PipelineContext,
@@ -31,7 +34,7 @@ impl FailureLog {
         lane: LaneId,
         error: &Error,
     ) {
-        if matches!(error.kind(), ErrorKind::Throttled { .. }) {
+        if matches!(error.kind(), ErrorKind::Throttled { .. }) || error.is_unsafe_destination() {
             return;
         }
         let since = lanes.attempts(lane).first_failed_at;
@@ -55,10 +58,31 @@ impl FailureLog {
         self.oldest = Some((lane, since));
     }
 
-    /// Takes the oldest failure out of the status once its event has left its lane.
-    pub(super) fn clear_oldest(&mut self, context: &PipelineContext, lanes: &Lanes) {
-        if self.oldest.take_if(|(lane, since)| !lanes.is_failing_since(*lane, *since)).is_some() {
+    /// Shows in the status that a lane's first event waits for an unsafe destination, or no longer
+    /// does. The status follows one such event at a time.
+    pub(super) fn show_refusal(
+        &mut self,
+        context: &PipelineContext,
+        lanes: &Lanes,
+        lane: LaneId,
+        error: &Error,
+    ) {
+        if self.refused.is_none_or(|(other, _)| other == lane) {
+            let since = lanes.attempts(lane).first_failed_at;
+            self.refused = error.is_unsafe_destination().then_some((lane, since));
+            *lock(&context.status.refusal) = self.refused.map(|_| (since, error.to_notice()));
+        }
+    }
+
+    /// Takes the failures out of the status whose events have left their lanes.
+    pub(super) fn clear_ended(&mut self, context: &PipelineContext, lanes: &Lanes) {
+        let has_ended =
+            |(lane, since): &mut (LaneId, Duration)| !lanes.is_failing_since(*lane, *since);
+        if self.oldest.take_if(has_ended).is_some() {
             *lock(&context.status.oldest_failure) = None;
+        }
+        if self.refused.take_if(has_ended).is_some() {
+            *lock(&context.status.refusal) = None;
         }
     }
 

@@ -166,7 +166,7 @@ impl Pipeline {
         Ok(Self {
             phase: Phase::Reading,
             intake,
-            lanes: if context.limiter.is_some() { Lanes::oldest_first() } else { Lanes::default() },
+            lanes: Lanes::default(),
             withheld: ControlFilter::default(),
             calls: CallScheduler::default(),
             publisher: Publisher::new(&context),
@@ -294,9 +294,8 @@ impl Pipeline {
         let timers = [
             self.backoffs.next_timer_at(),
             self.checkpoints.due_at(&self.window),
-            if let Phase::Draining { until, .. } = self.phase { Some(until) } else { None },
+            self.next_drain_step_at(now),
             self.is_waiting_for_rate().then(|| now + REPORT_EVERY),
-            self.last_permit_at().filter(|at| *at > now),
             // This is `None` during a write, whose end wakes the loop anyway.
             self.release_due_at(),
             self.next_probe_at(now),
@@ -342,7 +341,7 @@ impl Pipeline {
     }
 
     fn report(&mut self, now: Duration) {
-        self.failure_log.clear_oldest(&self.context, &self.lanes);
+        self.failure_log.clear_ended(&self.context, &self.lanes);
         let status = &self.context.status;
         status.set_outstanding(self.lanes.len() as u64, now);
         status.set_next_retry(self.next_retry_at(now));

@@ -160,7 +160,7 @@ impl Pipeline {
         let attempts = tries.counted.max(u32::from(tries.all > 0));
         let reason = &tries.reason;
         let text = if reason.is_empty() && !self.outage.circuit.is_open() {
-            "the event waited for the rate limit when the relay stopped; the next relay sends it \
+            "the relay stopped before the event was confirmed; the next relay sends it \
              automatically"
                 .to_owned()
         } else if reason.is_empty() {

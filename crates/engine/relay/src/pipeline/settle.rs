@@ -174,6 +174,7 @@ impl Pipeline {
         }
         self.outage.assign_blame(self.lanes.attempts_mut(lane), now);
         self.failure_log.show_oldest(&self.context, &self.lanes, lane, &error);
+        self.failure_log.show_refusal(&self.context, &self.lanes, lane, &error);
         let tries = self.lanes.attempts_mut(lane);
         tries.record_error(&error, now);
         if error.is_retryable() && !tries.is_wait_requested {
@@ -230,18 +231,20 @@ impl Pipeline {
         let circuit = &self.outage.circuit;
         let tries = self.lanes.attempts_mut(lane);
         tries.all = tries.all.saturating_add(1);
+        let may_give_up = !error.is_unsafe_destination();
         // A retryable failure does not count towards `max_attempts` while the sink confirms nothing
-        // at all, or throttles. Other partitions prove nothing once this one has its own outage.
+        // at all, throttles, or refuses an unsafe destination. Other partitions prove nothing once
+        // this one has its own outage.
         let since = tries.counted_at.max(tries.first_failed_at + OUTAGE_ONSET);
         let has_confirmed = circuit.successes() > tries.successes_seen
             || (!circuit.is_open() && self.context.outcomes.has_confirmed_after(since));
         let is_throttled = matches!(error.kind(), ErrorKind::Throttled { .. });
-        if !error.is_retryable() || (has_confirmed && !is_throttled) {
+        if !error.is_retryable() || (has_confirmed && !is_throttled && may_give_up) {
             tries.counted = tries.counted.saturating_add(1);
             tries.successes_seen = circuit.successes();
             tries.counted_at = now;
         }
-        if tries.counted >= policy.max_attempts {
+        if may_give_up && tries.counted >= policy.max_attempts {
             return react(error.kind(), Attempt(tries.counted), &policy, jitter);
         }
         let endless = policy.max_attempts(u32::MAX);

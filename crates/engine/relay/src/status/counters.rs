@@ -104,6 +104,8 @@ pub(crate) struct PipelineStatus {
     /// sink asked for a long pause.
     failure: Mutex<Option<(u64, Notice, bool)>>,
     pub(crate) oldest_failure: Mutex<Option<OldestFailure>>,
+    /// Since when an event waits because its destination is unsafe, and the sink's error.
+    pub(crate) refusal: Mutex<Option<(Duration, Notice)>>,
     /// The time and the cause of the last halt.
     pub(super) halt: Mutex<(Duration, Option<&'static Code>)>,
     pub(super) is_halted_by_sink: AtomicBool,
@@ -289,6 +291,7 @@ impl PipelineStatus {
         } else {
             self.set_next_retry(None);
             *lock(&self.oldest_failure) = None;
+            *lock(&self.refusal) = None;
             if let Some((.., ended_at)) = &mut *lock(&self.unwritten) {
                 ended_at.get_or_insert(now);
             }

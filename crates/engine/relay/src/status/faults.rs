@@ -14,7 +14,7 @@ use postrider_core::{Code, ConsumerName, Notice, PartitionId, Step, format_durat
 
 use super::counters::{PipelineStatus, STALL_AFTER, SinkState};
 use super::stuck::OldestFailure;
-use super::{RecentOutcomes, StuckEvent};
+use super::{RecentOutcomes, RelayStatus, StuckEvent};
 use crate::flow::outage::OUTAGE_ONSET;
 
 /// The reason that is shown if events are pending, but reads neither fail nor return them.
@@ -38,7 +38,8 @@ pub struct Fault {
     pub lasted: Duration,
     /// Whether the fault comes from the sink, not from the database.
     pub is_of_sink: bool,
-    /// Whether the fault makes the relay not ready. A sink's outage does so after 20 s.
+    /// Whether the fault makes the relay not ready. A sink's outage does so after 20 s, and an
+    /// unsafe destination at once.
     pub is_unready: bool,
     /// What is wrong, as one sentence.
     pub text: String,
@@ -63,10 +64,27 @@ enum Symptom {
     /// to fix each cause.
     Halted(Option<&'static str>),
     Unreadable,
+    /// Events wait because their destination is unsafe, whether or not other events flow.
+    Unsafe,
     Stalled,
     /// An event keeps failing with this code, while the sink confirms others.
     Stuck(Option<&'static str>),
     Unwritten,
+}
+
+impl RelayStatus {
+    /// Returns whether a sink's events in a partition have waited for an unsafe destination for
+    /// `quiet`, and nothing else has moved there for as long.
+    pub(crate) fn is_only_refused(
+        &self,
+        pair: &(ConsumerName, PartitionId),
+        quiet: Duration,
+    ) -> bool {
+        let Some(status) = lock(&self.inner.pipelines).get(pair).cloned() else { return false };
+        let moved_at = Duration::from_millis(status.progress_ms.load(Ordering::Relaxed));
+        let since = lock(&status.refusal).as_ref().map(|(since, _)| moved_at.max(*since));
+        since.is_some_and(|since| since + quiet <= self.clock.elapsed())
+    }
 }
 
 /// Adds the faults of the pipelines to those of the whole relay.
@@ -125,6 +143,10 @@ fn find_fault(status: &PipelineStatus, now: Duration) -> Option<(Symptom, Fault)
     if let Some((lasted, why)) = status.find_read_stall(now) {
         let fault = Fault { code: RELAY_READING, ..Fault::new(lasted, why) };
         return Some((Symptom::Unreadable, fault));
+    }
+    if let Some((since, why)) = lock(&status.refusal).clone() {
+        let fault = Fault { is_of_sink: true, ..Fault::new(now.saturating_sub(since), why) };
+        return Some((Symptom::Unsafe, fault));
     }
     let lasted = status.measure_stall(now);
     let is_unready = lasted >= STALL_AFTER;
@@ -193,6 +215,7 @@ fn merge_partitions(
     let what = match symptom {
         Symptom::Halted(_) => format!("sink {sink} is halted in {location}"),
         Symptom::Unreadable => format!("sink {sink} can't read {location}"),
+        Symptom::Unsafe => format!("sink {sink} waits in {location}"),
         Symptom::Stalled => format!("sink {sink} made no progress in {location} for {time}"),
         Symptom::Stuck(_) => format!("sink {sink} confirms other events"),
         Symptom::Unwritten => {

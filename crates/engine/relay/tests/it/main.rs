@@ -1,6 +1,7 @@
 //! The relay over the memory store and sink, in virtual time.
 
 mod attempts;
+mod backlogs;
 mod beginning;
 mod blame;
 mod controls;
@@ -30,3 +31,4 @@ mod rules;
 mod stalls;
 mod subscribing;
 mod supervision;
+mod unsafe_destinations;
