@@ -116,7 +116,7 @@ fn expect_doctor_and_probe(group: &Group, entry: &Redis, more: &str) {
     let home = Home::with_outbox();
     configure(&home, entry, &format!("{more}\nmin_replicas = 1"));
     let report = home.postrider(&["doctor", "--json"]).expect(0).out;
-    assert!(report.contains("appendfsync is no"), "{report}");
+    assert!(!report.contains("appendfsync is no"), "the replica has each event: {report}");
     home.postrider(&["probe", "--events", "100", "--timeout", "60s"]).expect(0);
     for server in &group.servers {
         eventually("nothing is left", || server.ask("DBSIZE").ok().filter(|keys| keys == "0"));

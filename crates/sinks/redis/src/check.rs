@@ -5,31 +5,43 @@
 
 use futures_util::future::try_join_all;
 use postrider_core::{Error, Notice, Result, Unroutable};
+use redis::cluster::NodeAddress;
 use tokio::time::timeout;
 
 use crate::config::RedisConfig;
 use crate::error::{is_forbidden_key, redis_error, unroutable_error};
-use crate::inspect::{self, RoleCommand, ServerInfo};
+use crate::inspect;
 use crate::nodes::Nodes;
 use crate::seen::{CHECK_KEYS, Keyspace, format_slot_key};
+use crate::verdict::name_server;
 
-/// Runs the check. `warn` gets a notice for each server setting that can lose or repeat events,
-/// even if the stream is missing.
-pub(crate) async fn check_servers(
+/// Returns a notice for each setting of the servers that can lose or repeat events.
+pub(crate) async fn examine_servers(
     nodes: &Nodes,
     config: &RedisConfig,
     stream: Option<&str>,
-    warn: impl FnMut(Notice),
-) -> Result<()> {
+) -> Result<Vec<Notice>> {
     let keys = list_keys(nodes, config, stream).await?;
     let checks = Vec::from_iter(keys.iter().map(|key| check_owner(nodes, config, key.as_deref())));
-    let mut notices = Vec::new();
-    for notice in try_join_all(checks).await?.into_iter().flatten() {
-        if !notices.contains(&notice) {
-            notices.push(notice);
+    // A cluster's nodes are usually alike, so a finding names only the first that has it.
+    let (mut seen, mut named) = (Vec::new(), Vec::new());
+    for (address, notices) in try_join_all(checks).await? {
+        for notice in notices {
+            if !seen.contains(&notice) {
+                seen.push(notice.clone());
+                named.push(name_server(notice, &address));
+            }
         }
     }
-    notices.into_iter().map(|notice| notice.prefixed("Redis: ")).for_each(warn);
+    Ok(named)
+}
+
+/// Checks that a stream with a fixed name exists, or can be created.
+pub(crate) async fn check_destination(
+    nodes: &Nodes,
+    config: &RedisConfig,
+    stream: Option<&str>,
+) -> Result<()> {
     if let Some(stream) = stream {
         let (_, kind) = nodes.query(stream, redis::cmd("TYPE").arg(stream)).await?;
         if !inspect::has_stream(kind, stream)? && !config.create_streams {
@@ -66,15 +78,12 @@ async fn check_owner(
     nodes: &Nodes,
     config: &RedisConfig,
     key: Option<&str>,
-) -> Result<Vec<Notice>> {
+) -> Result<(NodeAddress, Vec<Notice>)> {
     let call = nodes.append.call_without_events(key.as_slice());
     let entry = nodes.ensure_entry().await?;
     let until = tokio::time::Instant::now() + config.timeout + config.connect_timeout;
-    let reply = nodes.route(&entry, key.unwrap_or_default(), 0, until, |node| call.send(node));
+    let reply = nodes.route(&entry, key.unwrap_or_default(), until, |node| call.send(node));
     let (connection, answer) = reply.await?;
-    let info = timeout(config.timeout, ServerInfo::fetch(&mut connection.handle())).await;
-    let info = info.map_err(|_| silence_error())?;
-    info.check_writable().inspect_err(|_| connection.liveness.retire())?;
     match answer {
         Ok(_) => connection.wait_for_replicas(config.min_replicas, config.timeout).await?,
         // The login may be limited to the Redis keys that real events use, and so be denied the one
@@ -82,21 +91,7 @@ async fn check_owner(
         Err(error) if is_forbidden_key(&error) => {}
         Err(error) => return Err(redis_error("call the append script", &error)),
     }
-    let role = timeout(config.timeout, RoleCommand::find(&mut connection.handle())).await;
-    let role = role.map_err(|_| silence_error())?.map(|(_, role)| role);
-    let required = connection.replicas.count_required();
-    let mut notices = info.advise(!config.seen_for.is_zero());
-    notices.extend(inspect::advise_on_replicas(role.as_ref(), required, config.min_replicas));
-    if let Some(role) = role
-        && required > config.min_replicas
-        && config.sentinel_master.is_none()
-        && connection.keyspace == Keyspace::Whole
-    {
-        let mut handle = connection.handle();
-        let advice = timeout(config.timeout, inspect::advise_on_sentinels(&mut handle, &role));
-        notices.extend(advice.await.map_err(|_| silence_error())?);
-    }
-    Ok(notices)
+    Ok((connection.address.clone(), nodes.inspector.examine(&connection).await?))
 }
 
 fn silence_error() -> Error {

@@ -19,24 +19,33 @@ postrider_core::codes! {
         Connect Problem REDIS_KEY_TYPE "redis.key-type"
             "the sink can add events only to a Redis key of type stream"
             or "rename or delete the Redis key, or set `stream` to another one";
-        Advice Warning REDIS_PERSISTENCE "redis.persistence" "a restart loses confirmed events"
+        Safety Problem REDIS_PERSISTENCE "redis.persistence" "a restart loses confirmed events"
             => "run CONFIG SET appendonly yes, and add the same setting to redis.conf";
-        Advice Warning REDIS_FSYNC "redis.fsync" "a power cut loses confirmed events"
+        Safety Problem REDIS_FSYNC "redis.fsync" "a power cut loses confirmed events"
             => "run CONFIG SET appendfsync always, and add the same setting to redis.conf";
-        Advice Warning REDIS_REWRITE "redis.rewrite"
+        Safety Problem REDIS_REWRITE "redis.rewrite"
             "a power cut while Redis rewrites its append-only file loses confirmed events"
             => "run CONFIG SET no-appendfsync-on-rewrite no, and add the same setting to \
                 redis.conf";
+        Safety Problem REDIS_EVICTION "redis.eviction"
+            "when its memory is full, Redis evicts whole streams"
+            => "run CONFIG SET maxmemory-policy noeviction, and add the same setting to redis.conf";
+        Safety Problem REDIS_PROMOTION "redis.promotion"
+            "a replica can become the primary without events that were confirmed"
+            or "grant the login +wait; with Sentinel, set `sentinel_master`";
         Advice Warning REDIS_FAILOVER "redis.failover"
-            "even a planned failover loses confirmed events"
+            "even a planned failover may lose confirmed events"
             or "grant the login +role and +wait, and leave `wait_for_replicas` on";
         Optional Note REDIS_MIN_REPLICAS "redis.min-replicas"
             "a crash of the primary loses the events that a replica has missed"
             or "set `min_replicas` to the number of replicas";
-        Advice Warning REDIS_EVICTION "redis.eviction"
-            "when its memory is full, Redis may evict events or the Redis keys that detect \
-                duplicates"
+        Advice Warning REDIS_DUPLICATES "redis.duplicates"
+            "when its memory is full, Redis evicts the Redis keys that detect duplicates"
             => "run CONFIG SET maxmemory-policy noeviction, and add the same setting to redis.conf";
+        Optional Note REDIS_UNCHECKED "redis.unchecked"
+            "the sink cannot see whether a crash loses confirmed events"
+            => "make sure that the server has appendonly yes and appendfsync always, or grant \
+                the login +info and +config|get";
         Delivery Problem REDIS_SIZE "redis.size" "the server refuses events of this size"
             => "run CONFIG SET proto-max-bulk-len 512mb, and add the same setting to redis.conf";
         Delivery Problem REDIS_MEMORY "redis.memory" "events wait until the broker has free space"

@@ -4,11 +4,14 @@
 
 use std::time::Duration;
 
+use postrider_core::safety::check_accept;
 use postrider_core::{Error, Result, Secret, Unroutable};
 use postrider_encoding::{Encoding, MessageConfig};
 use postrider_settings::Settings;
 use postrider_settings::units::{DAY, TIMEOUTS};
 use postrider_transport::{AuthConfig, TlsConfig};
+
+use crate::codes;
 
 /// Settings of the sink that appends each event to a Redis stream.
 ///
@@ -54,6 +57,10 @@ pub struct RedisConfig {
     /// The default covers the relay's usual retries.
     #[setting(default = "10m", range = 0..=7 * DAY)]
     pub seen_for: Duration,
+    /// The codes of the unsafe set-ups, such as `"redis.persistence"`, to which events are sent
+    /// anyway. By default events wait.
+    #[setting(shape = Texts, comma_separated)]
+    pub accept: Vec<String>,
     /// The user; by default the one in the URL, an Entra token's object id, or `default`. Needs
     /// `password` or a token.
     pub user: Option<String>,
@@ -91,6 +98,7 @@ impl RedisConfig {
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent).
     pub fn check(&self) -> Result<()> {
         self.check_ranges()?;
+        check_accept(&self.accept, codes::REDIS)?;
         let unpaired =
             |key, text| Err(Error::permanent(text).with_remedy("set both").with_key(key));
         if self.user.is_some() && self.password.is_none() && !self.login.has_token() {
@@ -132,6 +140,7 @@ mod tests {
             ("timeout = '0s'", "timeout"),
             ("connect_timeout = '600001ms'", "connect_timeout"),
             ("seen_for = '604800001ms'", "seen_for"),
+            ("accept = ['redis.failover']", "accept"),
             ("user = 'a'", "password"),
             ("sentinel_user = 'a'", "sentinel_password"),
             ("sentinel_password = 'a'", "sentinel_master"),

@@ -13,6 +13,7 @@ use postrider_transport::{CutOnDrop, Filter, FilterHandle, Liveness};
 use redis::aio::MultiplexedConnection;
 use redis::cluster::NodeAddress;
 use redis::{AsyncConnectionConfig, PushInfo, PushKind, RedisConnectionInfo, RedisResult};
+use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -26,6 +27,7 @@ use crate::login::Login;
 use crate::replicas::Replicas;
 use crate::replies::ReplyScanner;
 use crate::seen::Keyspace;
+use crate::verdict::Inspections;
 
 /// The most calls of the script in flight. The client library's queue is as long, so a call never
 /// spends its timeout waiting for room in that queue.
@@ -48,6 +50,7 @@ pub(crate) struct Connection {
     /// The server's `proto-max-bulk-len` in bytes, or 0 if the server does not report it.
     max_bulk_bytes: AtomicUsize,
     pub(crate) replicas: Replicas,
+    pub(crate) inspections: Mutex<Inspections>,
 }
 
 impl Connection {
@@ -88,6 +91,7 @@ impl Connection {
             bytes_in_flight: AtomicU64::new(0),
             max_bulk_bytes: AtomicUsize::new(0),
             replicas: Replicas::default(),
+            inspections: Mutex::default(),
         })
     }
 

@@ -61,7 +61,8 @@ pub(crate) fn cluster_error(text: &'static str) -> Error {
 /// Turns a transient error into a throttled one, so that the outage of one shard does not park its
 /// events while the other shards confirm theirs.
 pub(crate) fn throttle_shard_error(error: &mut Error) {
-    if error.kind() == ErrorKind::Transient {
+    // The relay already waits for an unsafe server.
+    if error.kind() == ErrorKind::Transient && !error.is_unsafe_destination() {
         *error = Error::throttled("wait for the stream's shard").with_source(error.clone());
     }
 }

@@ -1,6 +1,4 @@
-//! Inspects a server's settings and role, and warns of what can lose or repeat events.
-//!
-//! Invariant: a server that refuses to report a setting still gets events.
+//! Asks a server for its role, its replicas and its cluster, and finds what a failover can lose.
 
 use std::collections::HashMap;
 
@@ -11,6 +9,7 @@ use redis::cluster_routing::Slot;
 use redis::{RedisResult, Value, cmd};
 
 use crate::codes;
+use crate::config::RedisConfig;
 use crate::error::redis_error;
 
 /// The role that a replica reports.
@@ -120,7 +119,7 @@ impl RoleCommand {
 const NO_PORT: &str = "0";
 
 /// Parses lines such as `slave0:ip=10.0.0.2,port=6379,state=online,offset=14,lag=0`.
-fn parse_replication_info(text: &str) -> Option<Role> {
+pub(crate) fn parse_replication_info(text: &str) -> Option<Role> {
     let info = parse_info(text);
     let parse_replica = |line: &String| {
         let fields: HashMap<_, _> = line.split(',').filter_map(|it| it.split_once('=')).collect();
@@ -138,7 +137,7 @@ fn parse_replication_info(text: &str) -> Option<Role> {
 }
 
 /// Parses a primary's role, its offset, and each replica's host, port and offset.
-fn parse_role(answer: Vec<Value>) -> Option<Role> {
+pub(crate) fn parse_role(answer: Vec<Value>) -> Option<Role> {
     let mut parts = answer.into_iter();
     let name: String = redis::from_redis_value(parts.next()?).ok()?;
     let offset = parts.next().and_then(|it| redis::from_redis_value(it).ok()).unwrap_or(0);
@@ -151,28 +150,36 @@ fn parse_role(answer: Vec<Value>) -> Option<Role> {
     Some(Role { is_replica: name == REPLICA, offset, replicas, ..Role::default() })
 }
 
-/// Returns a notice if a failover can lose events. `required` is the number of replicas that the
-/// sink currently waits for.
+/// Returns the notice for a login that may not ask for the server's replicas.
+pub(crate) fn advise_on_unknown_replicas(config: &RedisConfig) -> Option<Notice> {
+    let text = "the sink cannot ask for the server's replicas, so a failover can lose confirmed \
+                events";
+    let remedy = "grant the login +role and +wait, or set min_replicas";
+    (config.min_replicas == 0).then(|| codes::REDIS_FAILOVER.notice(text).with_remedy(remedy))
+}
+
+/// Returns a notice if a failover to one of the replicas that are online can lose events.
 pub(crate) fn advise_on_replicas(
-    role: Option<&Role>,
-    required: u32,
-    min_replicas: u32,
+    online: usize,
+    can_wait: bool,
+    config: &RedisConfig,
 ) -> Option<Notice> {
-    let Some(online) = role.map(|role| role.replicas.len()) else {
-        let text = "the sink cannot ask for the server's replicas, so a failover can lose \
-                    confirmed events";
-        let remedy = "grant the login +role and +wait, or set min_replicas";
-        return (min_replicas == 0).then(|| codes::REDIS_FAILOVER.notice(text).with_remedy(remedy));
-    };
-    if min_replicas as usize >= online {
+    if config.min_replicas as usize >= online {
         return None;
     }
-    Some(if required == 0 {
+    Some(if !config.wait_for_replicas {
         codes::REDIS_FAILOVER
             .notice(
                 "the sink does not wait for all replicas, so a failover can lose confirmed events",
             )
-            .with_remedy("grant the login +wait, and leave wait_for_replicas on")
+            .with_remedy("leave wait_for_replicas on")
+    } else if !can_wait {
+        codes::REDIS_PROMOTION
+            .notice(
+                "the server has replicas, but refuses WAIT, so even a planned failover loses \
+                 confirmed events",
+            )
+            .with_remedy("grant the login +wait")
     } else {
         codes::REDIS_MIN_REPLICAS
             .notice(
@@ -185,23 +192,15 @@ pub(crate) fn advise_on_replicas(
 
 /// Returns a notice if a sink that does not ask Sentinels could miss a failover that is under way
 /// at its start. A third replica can follow the old primary for as long as the second one needs to
-/// copy the new primary's data.
-pub(crate) async fn advise_on_sentinels(
-    connection: &mut MultiplexedConnection,
-    role: &Role,
-) -> Option<Notice> {
-    let online = role.replicas.len();
-    let is_watched = if role.id.is_some() { has_sentinels(connection).await } else { None };
-    let other_remedy = match is_watched {
-        Some(true) if online > 2 => format!("min_replicas = {online}"),
+/// copy the new primary's data. `is_watched` is `None` if the login may not look for Sentinels.
+pub(crate) fn advise_on_sentinels(online: usize, is_watched: Option<bool>) -> Option<Notice> {
+    let (code, other_remedy) = match is_watched {
+        Some(true) if online > 2 => (codes::REDIS_PROMOTION, format!("min_replicas = {online}")),
         Some(_) => return None,
-        None => "grant the login +info and +pubsub|channels".to_owned(),
+        None => (codes::REDIS_FAILOVER, "grant the login +info and +pubsub|channels".to_owned()),
     };
-    Some(
-        codes::REDIS_FAILOVER
-            .notice("a relay that starts during a failover by Sentinel can lose events")
-            .with_remedy(format!("set sentinel_master, or {other_remedy}")),
-    )
+    let notice = code.notice("a relay that starts during a failover by Sentinel can lose events");
+    Some(notice.with_remedy(format!("set sentinel_master, or {other_remedy}")))
 }
 
 /// Returns the error for a server that is a replica.
@@ -211,99 +210,8 @@ pub(crate) fn replica_error() -> Error {
         .with_code(codes::REDIS_ROLE)
 }
 
-/// The server's `INFO` and persistence settings.
-pub(crate) struct ServerInfo {
-    info: HashMap<String, String>,
-    fsync: Option<String>,
-    /// The value of `no-appendfsync-on-rewrite`.
-    no_fsync_on_rewrite: Option<String>,
-}
-
-impl ServerInfo {
-    /// Fetches the information. What the server refuses to report stays empty.
-    pub(crate) async fn fetch(connection: &mut MultiplexedConnection) -> Self {
-        let info: Option<String> = cmd("INFO").query_async(connection).await.ok();
-        let fsync = fetch_setting(connection, "appendfsync").await;
-        let no_fsync_on_rewrite = fetch_setting(connection, "no-appendfsync-on-rewrite").await;
-        Self { info: parse_info(&info.unwrap_or_default()), fsync, no_fsync_on_rewrite }
-    }
-
-    fn is(&self, name: &str, value: &str) -> bool {
-        self.info.get(name).is_some_and(|found| found == value)
-    }
-
-    /// Checks that the server can accept events.
-    ///
-    /// # Errors
-    /// Transient, with the remedy.
-    pub(crate) fn check_writable(&self) -> Result<()> {
-        if self.is("role", REPLICA) && !self.is("cluster_enabled", "1") {
-            return Err(replica_error());
-        }
-        Ok(())
-    }
-
-    /// Returns warnings about server settings that can lose or repeat events.
-    pub(crate) fn advise(&self, has_seen_keys: bool) -> Vec<Notice> {
-        let mut advice = Vec::new();
-        let policy = self.info.get("maxmemory_policy").map(String::as_str).unwrap_or_default();
-        let is_bounded = self.info.get("maxmemory").is_some_and(|bytes| bytes != "0");
-        if is_bounded && policy.starts_with("allkeys-") {
-            advice.push(
-                codes::REDIS_EVICTION
-                    .notice(format!(
-                        "maxmemory-policy is {policy}: when memory is low, the server drops whole \
-                         streams, including unread events"
-                    ))
-                    .with_remedy("set maxmemory-policy noeviction"),
-            );
-        } else if is_bounded && policy.starts_with("volatile-") && has_seen_keys {
-            advice.push(
-                codes::REDIS_EVICTION
-                    .notice(format!(
-                        "maxmemory-policy is {policy}: when memory is low, the server forgets \
-                         event ids, so an event may be appended twice"
-                    ))
-                    .with_remedy("set maxmemory-policy noeviction"),
-            );
-        }
-        if self.is("aof_enabled", "0") {
-            advice.push(
-                codes::REDIS_PERSISTENCE
-                    .notice(
-                        "appendonly is off: confirmed events are lost if the server stops before \
-                         its next snapshot",
-                    )
-                    .with_remedy("set appendonly yes and appendfsync always"),
-            );
-            return advice;
-        }
-        if let Some(other) = self.fsync.as_deref().filter(|fsync| *fsync != "always") {
-            advice.push(
-                codes::REDIS_FSYNC
-                    .notice(format!(
-                        "appendfsync is {other}: if the server's machine crashes, the latest \
-                         confirmed events are lost"
-                    ))
-                    .with_remedy("set appendfsync always"),
-            );
-        }
-        if self.no_fsync_on_rewrite.as_deref() == Some("yes") {
-            advice.push(
-                codes::REDIS_REWRITE
-                    .notice(
-                        "no-appendfsync-on-rewrite is yes: the server does not sync during a log \
-                         rewrite or a snapshot, so a machine crash can lose confirmed events",
-                    )
-                    .with_remedy("set no-appendfsync-on-rewrite no"),
-            );
-        }
-        advice
-    }
-}
-
 /// Parses the lines of `INFO`.
-fn parse_info(info: &str) -> HashMap<String, String> {
+pub(crate) fn parse_info(info: &str) -> HashMap<String, String> {
     let lines = info.lines().filter_map(|line| line.split_once(':'));
     lines.map(|(name, value)| (name.to_owned(), value.trim().to_owned())).collect()
 }
@@ -334,63 +242,11 @@ pub(crate) fn has_stream(answer: RedisResult<String>, stream: &str) -> Result<bo
 mod tests {
     use super::*;
 
-    fn server_info(info: &str, fsync: Option<&str>) -> ServerInfo {
-        let fsync = fsync.map(str::to_owned);
-        ServerInfo { info: parse_info(info), fsync, no_fsync_on_rewrite: None }
-    }
-
-    const DURABLE: &str = "# Server\r\nredis_version:7.0.15\r\nmaxmemory:0\r\n\
-                           maxmemory_policy:noeviction\r\naof_enabled:1\r\nrole:master\r\n\
-                           cluster_enabled:0\r\n";
-
     #[test]
-    fn what_may_be_lost_or_doubled_is_reported() {
-        let advice =
-            |info: &str, fsync, has_seen_keys| server_info(info, fsync).advise(has_seen_keys);
-        assert!(advice(DURABLE, Some("always"), true).is_empty());
-        assert!(advice("", None, true).is_empty(), "a server that does not tell");
-        let reported = advice(DURABLE, Some("everysec"), true);
-        assert!(reported.len() == 1 && reported[0].contains("appendfsync"), "{reported:?}");
-        let off = DURABLE.replace("aof_enabled:1", "aof_enabled:0");
-        let reported = advice(&off, Some("always"), true);
-        assert!(reported.len() == 1 && reported[0].contains("appendonly"), "{reported:?}");
-        for (policy, has_seen_keys, part) in [
-            ("allkeys-lru", true, Some("whole streams")),
-            ("allkeys-lru", false, Some("whole streams")),
-            ("volatile-ttl", true, Some("twice")),
-            ("volatile-ttl", false, None),
-        ] {
-            let bounded = DURABLE.replace("maxmemory:0", "maxmemory:1048576");
-            let reported =
-                advice(&bounded.replace("noeviction", policy), Some("always"), has_seen_keys);
-            assert_eq!(reported.first().is_some_and(|text| text.contains(policy)), part.is_some());
-            assert!(part.is_none_or(|part| reported[0].contains(part)), "{reported:?}");
-            let boundless = DURABLE.replace("noeviction", policy);
-            assert!(advice(&boundless, Some("always"), true).is_empty());
-        }
-    }
-
-    #[test]
-    fn a_log_that_is_not_synced_at_times_is_reported() {
-        let reported = |info: &str, setting: Option<&str>| {
-            let no_fsync_on_rewrite = setting.map(str::to_owned);
-            ServerInfo { no_fsync_on_rewrite, ..server_info(info, Some("always")) }.advise(true)
-        };
-        assert!(reported(DURABLE, None).is_empty() && reported(DURABLE, Some("no")).is_empty());
-        let advice = reported(DURABLE, Some("yes"));
-        assert!(advice.len() == 1 && advice[0].contains("set no-appendfsync-on-rewrite no"));
-        let off = reported(&DURABLE.replace("aof_enabled:1", "aof_enabled:0"), Some("yes"));
-        assert!(off.len() == 1 && off[0].contains("appendonly"), "{off:?}");
-    }
-
-    #[test]
-    fn a_server_that_takes_no_events_is_named() {
-        let reported =
-            |info: &str| server_info(info, None).check_writable().err().map(|error| error.chain());
-        assert_eq!(reported(DURABLE), None);
-        let replica = reported(&DURABLE.replace("role:master", "role:slave"));
-        assert!(replica.expect("refused").contains("address of the primary"));
-        let node = reported(&DURABLE.replace("cluster_enabled:0", "cluster_enabled:1"));
-        assert_eq!(node, None);
+    fn sentinels_that_the_sink_does_not_ask_are_unsafe_from_three_replicas_on() {
+        let code = |online, is_watched| advise_on_sentinels(online, is_watched)?.code_id();
+        assert_eq!(code(3, Some(true)), Some("redis.promotion"));
+        assert_eq!([code(2, Some(true)), code(3, Some(false))], [None, None]);
+        assert_eq!(code(3, None), Some("redis.failover"));
     }
 }

@@ -8,7 +8,7 @@ use postrider_adapter::{
     AddressForm, Checklist, CodeGroups, Declare, Preview, ScratchSettings, SharedParts,
     SinkAdapter, SinkProfile, TlsEndpoint, TlsPreamble, keep_names, skip_varying_destination, text,
 };
-use postrider_core::{Record, Result, Sink};
+use postrider_core::{Notice, Record, Result, Sink, Topic};
 use postrider_settings::{Section, Settings, SinkContext};
 
 use crate::codes;
@@ -79,6 +79,15 @@ impl SinkAdapter for RedisKind {
     async fn examine(&self, section: &Section, checklist: &mut Checklist, _: Duration) -> bool {
         skip_varying_destination(checklist, &RedisConfig::read(section).stream);
         true
+    }
+
+    async fn examine_topics(&self, section: &Section, _: &[Topic]) -> Result<Vec<Notice>> {
+        // The findings are the same for all streams, but `Sink::examine` fails for a missing one.
+        let config = RedisConfig::read(section);
+        if config.create_streams {
+            return Ok(Vec::new());
+        }
+        Redis::new(&config)?.examine_servers().await
     }
 
     fn list_tls_endpoints(&self, section: &Section) -> Vec<TlsEndpoint> {

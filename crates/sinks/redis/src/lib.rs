@@ -11,6 +11,7 @@ pub mod codes;
 mod config;
 mod connect;
 mod connector;
+mod durability;
 mod encode;
 mod error;
 mod inspect;
@@ -25,6 +26,7 @@ mod replicas;
 mod replies;
 mod seen;
 mod sentinel;
+mod verdict;
 
 pub use config::RedisConfig;
 pub use postrider_core::Unroutable;

@@ -19,7 +19,7 @@ use redis::cluster_routing::Slot;
 use redis::{Cmd, FromRedisValue, RedisResult};
 use tokio::time::{Instant, timeout};
 
-use crate::append::AppendScript;
+use crate::append::{AppendResult, AppendScript, ScriptCall};
 use crate::config::RedisConfig;
 use crate::connect::Connection;
 use crate::connector::Connector;
@@ -28,6 +28,7 @@ use crate::inspect::{self, MAX_NODES};
 use crate::redirect::{NodeConnection, parse_redirect};
 use crate::seen::Keyspace;
 use crate::sentinel::Sentinels;
+use crate::verdict::Inspector;
 
 /// The most nodes that one command visits. The slot's former node and the targets of a `MOVED` and
 /// an `ASK` make three; more mean that the nodes disagree.
@@ -41,6 +42,7 @@ pub(crate) type Reply<T> = (Arc<Connection>, RedisResult<T>);
 /// All connections of a sink.
 pub(crate) struct Nodes {
     pub(crate) append: AppendScript,
+    pub(crate) inspector: Inspector,
     connector: Arc<Connector>,
     sentinels: Option<Arc<Sentinels>>,
     timeout: Duration,
@@ -71,6 +73,7 @@ impl Nodes {
         let watch = |name| Sentinels::new(Arc::clone(&connector), name, config.connect_timeout);
         Ok(Self {
             append: AppendScript::new(to_millis(config.seen_for), config.create_streams),
+            inspector: Inspector::new(config),
             sentinels: config.sentinel_master.clone().map(watch),
             connector,
             timeout: config.timeout,
@@ -153,7 +156,35 @@ impl Nodes {
         lock(&self.cluster).owners.retain(|_, owner| owner != address);
     }
 
-    /// Runs `send`, a command of this size, at the node that has `key`. After `until` it follows no
+    /// Sends events to the node that has the stream `key`, if that node is safe for them.
+    ///
+    /// # Errors
+    /// If the node is unsafe, and as for [`route`](Self::route).
+    pub(crate) async fn send_events(
+        &self,
+        entry: &Arc<Connection>,
+        key: &str,
+        call: &ScriptCall<'_>,
+        until: Instant,
+    ) -> Result<Reply<Vec<AppendResult>>> {
+        let send = |connection: Arc<Connection>, node| async move {
+            let Err(refusal) = self.inspector.admit(&connection).await else {
+                return connection.wait_for_answer(call.bytes, self.timeout, call.send(node)).await;
+            };
+            if connection.keyspace == Keyspace::Whole || !connection.is_up() {
+                return Err(refusal);
+            }
+            // The stream may be on another node, which a call without events finds out.
+            let empty = self.append.call_without_events(&[key]);
+            match connection.wait_for_answer(0, self.timeout, empty.send(node)).await? {
+                Ok(_) => Err(refusal),
+                Err(error) => Ok(Err(error)),
+            }
+        };
+        self.follow_redirects(entry, key, until, send).await
+    }
+
+    /// Runs `send`, a small command, at the node that has `key`. After `until` it follows no
     /// redirection.
     ///
     /// # Errors
@@ -162,9 +193,22 @@ impl Nodes {
         &self,
         entry: &Arc<Connection>,
         key: &str,
-        bytes: usize,
         until: Instant,
         send: impl Fn(NodeConnection) -> F,
+    ) -> Result<Reply<T>> {
+        let ask = |connection: Arc<Connection>, node| {
+            let sent = send(node);
+            async move { connection.wait_for_answer(0, self.timeout, sent).await }
+        };
+        self.follow_redirects(entry, key, until, ask).await
+    }
+
+    async fn follow_redirects<T, F: Future<Output = Result<RedisResult<T>>>>(
+        &self,
+        entry: &Arc<Connection>,
+        key: &str,
+        until: Instant,
+        ask: impl Fn(Arc<Connection>, NodeConnection) -> F,
     ) -> Result<Reply<T>> {
         let slot = Slot::for_key(key);
         let mut target = lock(&self.cluster).owners.get(&slot).cloned();
@@ -177,8 +221,8 @@ impl Nodes {
             if hop > 0 && Instant::now() >= until {
                 break;
             }
-            let sent = send(NodeConnection { inner: connection.handle(), is_asking });
-            let answer = connection.wait_for_answer(bytes, self.timeout, sent).await;
+            let node = NodeConnection { inner: connection.handle(), is_asking };
+            let answer = ask(Arc::clone(&connection), node).await;
             if !connection.is_up() {
                 self.forget_owner(&connection.address);
             }
@@ -207,7 +251,7 @@ impl Nodes {
     ) -> Result<Reply<T>> {
         let entry = self.ensure_entry().await?;
         let send = |mut node: NodeConnection| async move { command.query_async(&mut node).await };
-        self.route(&entry, key, 0, Instant::now() + self.timeout, send).await
+        self.route(&entry, key, Instant::now() + self.timeout, send).await
     }
 
     /// Refuses all later commands.

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use postrider_core::{
-    Capabilities, Chain, Error, Level, Notice, Outcome, Publish, Record, Result, Sink, by_key,
+    Capabilities, Chain, Error, Notice, Outcome, Publish, Record, Result, Sink, by_key,
 };
 use postrider_encoding::{Composer, Escape, Template};
 use postrider_transport::outcomes::{fail_call, sort_outcomes};
@@ -23,7 +23,7 @@ use crate::append::{AppendResult, ScriptCall};
 use crate::bundle::{
     BATCH_BYTES, count_fitting, group_by_slot, group_into_bundles, split_outcomes,
 };
-use crate::check::check_servers;
+use crate::check::{check_destination, examine_servers};
 use crate::codes;
 use crate::config::RedisConfig;
 use crate::connect::{Connection, MAX_CALLS_IN_FLIGHT};
@@ -266,7 +266,7 @@ impl Redis {
         until: Instant,
     ) -> Result<Vec<Outcome>, StepResult> {
         let first = streams.first().map_or("", String::as_str);
-        let reply = self.nodes.route(entry, first, call.bytes, until, |node| call.send(node));
+        let reply = self.nodes.send_events(entry, first, call, until);
         let (connection, answer) = reply.await.map_err(StepResult::failed)?;
         let answers = answer.map_err(|error| {
             if is_too_large(&error) {
@@ -320,11 +320,10 @@ impl Redis {
         outcomes
     }
 
-    /// Connects, and inspects the server and the stream. `warn` gets a notice for each server
-    /// setting that can lose or repeat events, even if the stream is missing.
-    async fn run_check(&self, warn: impl FnMut(Notice)) -> Result<()> {
+    /// Connects, and returns the findings about each server that would get events.
+    pub(crate) async fn examine_servers(&self) -> Result<Vec<Notice>> {
         self.ensure_connection().await?;
-        check_servers(&self.nodes, &self.config, self.stream.constant(), warn).await
+        examine_servers(&self.nodes, &self.config, self.stream.constant()).await
     }
 }
 
@@ -413,20 +412,16 @@ impl Sink for Redis {
         outcomes
     }
 
-    /// Connects, and inspects the server and the stream. Appends nothing. Logs settings that can
-    /// lose or repeat events.
+    /// Connects, and inspects the server and the stream. Appends nothing. Refuses an unsafe server,
+    /// and logs the other settings that can lose or repeat events.
     async fn check(&self) -> Result<()> {
-        self.run_check(|notice| {
-            if notice.code.is_some_and(|code| code.level != Level::Note) {
-                tracing::warn!(event = "redis_weak_setting", code = notice.code_id(), "{notice}");
-            }
-        })
-        .await
+        self.nodes.inspector.judge(self.examine_servers().await?)?;
+        check_destination(&self.nodes, &self.config, self.stream.constant()).await
     }
 
     async fn examine(&self) -> Result<Vec<Notice>> {
-        let mut notices = Vec::new();
-        self.run_check(|notice| notices.push(notice)).await?;
+        let notices = self.examine_servers().await?;
+        check_destination(&self.nodes, &self.config, self.stream.constant()).await?;
         Ok(notices)
     }
 

@@ -33,8 +33,8 @@ const NEXT_REPLICA_LEAVES_WITHIN: Duration = Duration::from_secs(3);
 const MAX_LAG: Duration = Duration::from_secs(3);
 /// How often a primary is asked for its replicas.
 const POLL_EVERY: Duration = Duration::from_secs(1);
-/// How often a login that may not use `WAIT` tries again. The server logs each refusal.
-const ASK_AGAIN_AFTER: Duration = Duration::from_secs(60);
+/// How often a login that may not use a command tries again. The server logs each refusal.
+pub(crate) const ASK_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
 /// The state of the replicas of the server at one address. It outlives connections, and clones
 /// share it.
@@ -218,6 +218,14 @@ impl Replicas {
             return Ok(());
         }
         self.record(online, role, Instant::now())
+    }
+
+    /// Requires the replicas that keep up, now that the login is known to be allowed `WAIT`.
+    pub(crate) fn start_waiting(&self, role: &Role) {
+        let now = Instant::now();
+        lock(&self.state).refused_at = None;
+        // If a replica is missing, `is_missing` reports it.
+        let _ = self.record(self.count_current(role, now), role, now);
     }
 
     /// Requires no replica until the next update has asked whether `WAIT` is permitted.

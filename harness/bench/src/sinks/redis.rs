@@ -61,7 +61,9 @@ impl Broker for RedisBroker {
     fn build_sink(&self, name: &str, proxy: Option<u16>) -> Result<Arc<dyn Sink>> {
         let port = proxy.unwrap_or(self.server.address().port());
         let url = Secret::new(format!("redis://127.0.0.1:{port}"));
-        let config = RedisConfig::new(url).stream(name);
+        let mut config = RedisConfig::new(url).stream(name);
+        // Some runs leave the disk out, for the sink and its baseline alike.
+        config.accept.push("redis.persistence".to_owned());
         Ok(Arc::new(postrider_sink_redis::Redis::new(&config)?))
     }
 

@@ -45,6 +45,8 @@ fn causes_at_redis_are_named() {
     ] {
         run(&format!("CONFIG SET {setting}"));
         run(extract_between(&installation.expect(id), "CONFIG SET", ","));
+        // An append-only file counts once the server has written it.
+        installation.await_clean();
         installation.expect_healthy();
     }
     installation.configure(SQLITE, &format!("{sink}\nuser = 'relay'\npassword = 'file:password'"));

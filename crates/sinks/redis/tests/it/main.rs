@@ -10,6 +10,7 @@ mod guide;
 mod hostile;
 mod limits;
 mod proxy;
+mod safety;
 mod sentinel;
 mod suite;
 mod templates;

@@ -14,7 +14,7 @@ use crate::{
     read_stored_ids, sink,
 };
 
-fn monitor(server: &Server) -> String {
+pub(crate) fn monitor(server: &Server) -> String {
     format!("sentinel monitor main 127.0.0.1 {} 1", server.address().port())
 }
 
@@ -118,7 +118,7 @@ async fn a_planned_failover_behind_a_balancer_loses_nothing() {
     assert_eq!(read_stored_ids(&connect_admin(&group.servers[1].url()).await).await, ids(&events));
 }
 
-async fn start_with_replica(settings: &str) -> (Server, Server) {
+pub(crate) async fn start_with_replica(settings: &str) -> (Server, Server) {
     let primary = Server::start(&format!("repl-diskless-sync-delay 0\n{settings}"));
     let primary = primary.expect("a server");
     let replica = Server::start(&format!("replicaof 127.0.0.1 {}", primary.address().port()));
@@ -172,18 +172,19 @@ async fn the_doctor_says_when_a_failover_or_a_crash_can_lose_events() {
     let (primary, _replica) = start_with_replica(&users).await;
     let login = |user| patient_config(primary.url()).user(user).password(Secret::new("p4ss"));
     for (config, expected) in [
-        (login("hasty"), Some("redis.failover")),
+        (login("hasty"), Some("redis.promotion")),
         (login("waits").wait_for_replicas(false), Some("redis.failover")),
         (login("blind"), Some("redis.failover")),
         (login("waits"), Some("redis.min-replicas")),
-        (login("waits").min_replicas(1_u32), None),
+        (login("waits").min_replicas(1_u32), Some("redis.unchecked")),
     ] {
         let sink = sink(&config);
         let notices = sink.examine().await.unwrap();
         assert_eq!(notices.first().and_then(|notice| notice.code_id()), expected);
         let lacks_info = notices.iter().any(|notice| notice.contains("+pubsub|channels"));
         assert_eq!(lacks_info, expected == Some("redis.min-replicas"), "{notices:?}");
-        assert!(matches!(publish(&sink, &[one("a", 0)]).await[..], [Outcome::Confirmed]));
+        let is_sent = matches!(publish(&sink, &[one("a", 0)]).await[..], [Outcome::Confirmed]);
+        assert_eq!(is_sent, expected != Some("redis.promotion"));
     }
 }
 
