@@ -222,7 +222,7 @@ fn what_was_too_large_flows_once_the_servers_limit_was_raised() {
 /// Such a stream confirms what it keeps for nobody.
 #[test]
 #[ignore = "needs: nats"]
-fn a_stream_that_may_lose_events_is_warned_of_at_the_start() {
+fn a_stream_whose_risks_are_accepted_is_warned_of_at_the_start() {
     let server = Nats::start(Version::New, "").expect("a server");
     let context = create_stream(&server);
     let config = stream::Config {
@@ -234,7 +234,8 @@ fn a_stream_that_may_lose_events_is_warned_of_at_the_start() {
     };
     block_on(context.create_stream(config)).expect("a stream");
     let home = Home::with_outbox();
-    write_relay_config(&home, &server.url(), "stream = \"OTHER\"");
+    let keys = "stream = 'OTHER'\naccept = ['nats.retention', 'nats.storage']";
+    write_relay_config(&home, &server.url(), keys);
     let relay = home.start(&["run"]);
     for part in ["has interest retention and no consumer", "uses memory storage"] {
         let output = relay.wait_for_line(part);

@@ -9,17 +9,18 @@ postrider_core::codes! {
             => "enable JetStream for the server and the account";
         Connect Problem NATS_NO_ACK "nats.no-ack" "no event is ever confirmed"
             or "turn the stream's no_ack off";
-        Advice Warning NATS_STORAGE "nats.storage" "confirmed events are lost when the server stops"
+        Safety Problem NATS_STORAGE "nats.storage" "confirmed events are lost when the server stops"
             or "use file storage with the default persist_mode";
-        Advice Warning NATS_DISCARD "nats.discard"
+        Safety Problem NATS_DISCARD "nats.discard"
             "a full stream loses events instead of making the relay wait"
             or "set discard = new on the stream";
-        Advice Warning NATS_RETENTION "nats.retention" "the stream drops every event"
+        Safety Problem NATS_RETENTION "nats.retention"
+            "the stream drops the events that no consumer wants"
             or "create the consumers first, or set retention = limits";
         Advice Warning NATS_DUPLICATE_WINDOW "nats.duplicate-window"
             "the stream stores an event twice if a retry comes late"
             or "make duplicate_window longer than the retries and the longest outage";
-        Advice Warning NATS_REPLICAS "nats.replicas" "events are lost if one server fails"
+        Safety Problem NATS_REPLICAS "nats.replicas" "events are lost if one server fails"
             or "set num_replicas 3 on the stream";
         Optional Warning NATS_DOMAIN "nats.domain"
             "events are parked while a stream in another JetStream domain is unreachable"

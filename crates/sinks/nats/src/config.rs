@@ -4,11 +4,14 @@
 
 use std::time::Duration;
 
+use postrider_core::safety::check_accept;
 use postrider_core::{Error, Result, RetryPolicy, Secret, Unroutable};
 use postrider_encoding::{Encoding, MessageConfig};
 use postrider_settings::Settings;
 use postrider_settings::units::TIMEOUTS;
 use postrider_transport::TlsConfig;
+
+use crate::codes;
 
 /// The most servers in the list. A cluster announces its other servers itself.
 pub(crate) const MAX_SERVERS: usize = 64;
@@ -51,6 +54,10 @@ pub struct NatsConfig {
     pub tls: TlsConfig,
     /// What happens to an event whose subject matches no stream.
     pub unroutable: Unroutable,
+    /// The codes of the unsafe set-ups, such as `"nats.discard"`, to which events are sent anyway.
+    /// By default events wait.
+    #[setting(shape = Texts, comma_separated)]
+    pub accept: Vec<String>,
     /// The format of the message.
     pub encoding: Encoding,
     /// The `source` attribute of CloudEvents; by default `/postrider`.
@@ -77,6 +84,7 @@ impl NatsConfig {
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent).
     pub fn check(&self) -> Result<()> {
         self.check_ranges()?;
+        check_accept(&self.accept, codes::NATS)?;
         if self.servers.is_empty() || self.servers.len() > MAX_SERVERS {
             let count = self.servers.len();
             return Err(Error::permanent(format!("servers has {count} entries"))
@@ -143,6 +151,7 @@ mod tests {
         for (more, key) in [
             ("timeout = '0s'", "timeout"),
             ("connect_timeout = '600001ms'", "connect_timeout"),
+            ("accept = ['nats.full']", "accept"),
             ("user = 'a'", "password"),
             ("client_key_file = 'a'", "client_certificate_file"),
             ("token = 'a'\nnkey = 'b'", "nkey"),

@@ -44,7 +44,7 @@ pub(crate) struct Connection {
     pub(crate) server_version: String,
     timeout: Duration,
     api_permits: Semaphore,
-    opened_at: Instant,
+    pub(crate) opened_at: Instant,
     /// Whether a duplicate at sequence 0 may mean that the event was never stored. NATS 2.10 sends
     /// that for an id that it has only proposed to the replicas. In 2.9 it means an event that no
     /// consumer wanted.
@@ -67,9 +67,9 @@ struct PublishAck {
 }
 
 #[derive(Deserialize)]
-pub(crate) struct StreamNames {
+struct StreamNames {
     total: u64,
-    pub(crate) streams: Option<Vec<String>>,
+    streams: Option<Vec<String>>,
 }
 
 fn parse_answer(payload: &[u8]) -> Result<PublishAck, RequestError> {
@@ -203,16 +203,22 @@ impl Connection {
         serde_json::from_slice(&answer).map_err(|_| RequestError::Malformed)
     }
 
+    /// Returns the names of the streams that take a subject of this filter.
+    pub(crate) async fn list_streams(&self, filter: &str) -> Result<Vec<String>, RequestError> {
+        let request = json!({ "subject": filter }).to_string();
+        let answer: StreamNames = self.call_api("STREAM.NAMES", request.into()).await?;
+        let names = answer.streams.unwrap_or_default();
+        // Check the names, because they become part of the next request's subject.
+        let is_valid = names.iter().all(|name| is_stream_name(name));
+        if is_valid && names.is_empty() == (answer.total == 0) {
+            return Ok(names);
+        }
+        Err(RequestError::Malformed)
+    }
+
     /// Returns the name of the stream that takes a subject, or `None` if JetStream knows none.
     pub(crate) async fn find_stream(&self, subject: &str) -> Result<Option<String>, RequestError> {
-        let filter = json!({ "subject": subject }).to_string();
-        let names: StreamNames = self.call_api("STREAM.NAMES", filter.into()).await?;
-        match names.streams.into_iter().flatten().next() {
-            // Check the name, because it becomes part of the next request's subject.
-            Some(name) if is_stream_name(&name) => Ok(Some(name)),
-            None if names.total == 0 => Ok(None),
-            _ => Err(RequestError::Malformed),
-        }
+        Ok(self.list_streams(subject).await?.into_iter().next())
     }
 
     pub(crate) async fn describe_stream(&self, name: &str) -> Result<StreamInfo, RequestError> {
@@ -252,6 +258,11 @@ impl Connection {
 
     pub(crate) fn liveness(&self) -> &Liveness {
         self.session.liveness()
+    }
+
+    /// Gives up the connection if no event was acknowledged on it within the timeout.
+    pub(crate) fn retire_if_silent(&self) {
+        self.liveness().retire_if_silent_for(self.timeout);
     }
 
     pub(crate) fn is_up(&self) -> bool {

@@ -16,6 +16,7 @@
 use postrider_core::{Error, ErrorKind, Evidence, Unroutable};
 
 use crate::codes;
+use crate::connect::Connection;
 use crate::jetstream::ApiError;
 
 /// The lowest status for which JetStream blames the broker instead of the request, as in HTTP.
@@ -23,11 +24,14 @@ const SERVERS_FAULT: u64 = 500;
 
 // Error codes from the NATS server's list, `errors.json`.
 const ACCOUNT_RESOURCES_EXCEEDED: u64 = 10_002;
-const INSUFFICIENT_RESOURCES: u64 = 10_023;
+pub(crate) const INSUFFICIENT_RESOURCES: u64 = 10_023;
 const MEMORY_RESOURCES_EXCEEDED: u64 = 10_028;
+const NOT_ENABLED_FOR_ACCOUNT: u64 = 10_039;
 const STORAGE_RESOURCES_EXCEEDED: u64 = 10_047;
 pub(crate) const STREAM_MESSAGE_EXCEEDS_MAXIMUM: u64 = 10_054;
+pub(crate) const STREAM_NOT_FOUND: u64 = 10_059;
 pub(crate) const STREAM_NOT_MATCH: u64 = 10_060;
+const NOT_ENABLED: u64 = 10_076;
 const STREAM_STORE_FAILED: u64 = 10_077;
 const STREAM_HEADER_EXCEEDS_MAXIMUM: u64 = 10_097;
 const STREAM_SEALED: u64 = 10_109;
@@ -64,6 +68,40 @@ pub(crate) enum RequestError {
     TimedOut,
     #[error("the connection was lost")]
     Lost,
+}
+
+impl RequestError {
+    /// Returns whether the stream does not exist, or no JetStream serves the login's account. A
+    /// stream of another account or domain may still store the events.
+    pub(crate) fn is_absence(&self) -> bool {
+        match self {
+            Self::Refused(answer) => {
+                matches!(answer.code, STREAM_NOT_FOUND | NOT_ENABLED | NOT_ENABLED_FOR_ACCOUNT)
+            }
+            other => matches!(other, Self::NoResponders),
+        }
+    }
+}
+
+/// Returns the error for events whose stream cannot be inspected now; `action` names the request.
+pub(crate) fn inspection_error(
+    connection: &Connection,
+    action: String,
+    cause: RequestError,
+) -> Error {
+    match cause {
+        RequestError::Lost => {
+            let text = format!("{action}: the connection to NATS was lost");
+            connection.add_server_error(Error::transient(text))
+        }
+        RequestError::TimedOut => {
+            connection.retire_if_silent();
+            let remedy = "if this lasts, check that the stream has a leader, and that the login \
+                          may call JetStream's API";
+            add_cause(Error::throttled(action).with_remedy(remedy), cause)
+        }
+        _ => add_cause(Error::throttled(action), cause),
+    }
 }
 
 /// Returns the error for an event that exceeds its stream's `max_msg_size`. `limit` is that size in

@@ -1,6 +1,4 @@
-//! Inspects a stream's settings, and warns of those that can lose or repeat events.
-//!
-//! Invariant: nothing here holds events back, even if the stream cannot be inspected.
+//! Inspects JetStream and its streams for the start check and the doctor.
 
 use std::time::Duration;
 
@@ -9,7 +7,9 @@ use postrider_core::{Error, Notice, Result, RetryPolicy};
 use serde::de::IgnoredAny;
 
 use crate::codes;
+use crate::config::is_stream_name;
 use crate::connect::Connection;
+use crate::durability::{Durability, fetch_interest, name_stream};
 use crate::error::{RequestError, api_error, no_jetstream_error};
 use crate::jetstream::{StreamConfig, StreamInfo};
 
@@ -99,69 +99,67 @@ pub(crate) fn check_acks_enabled(config: &StreamConfig) -> Result<()> {
     Err(error.with_remedy("turn no_ack off").with_code(codes::NATS_NO_ACK))
 }
 
-/// Returns warnings about stream settings that can lose or repeat events.
-pub(crate) fn advise_on_stream(
-    config: &StreamConfig,
-    consumers: usize,
-    retry_time: Duration,
-) -> Vec<Notice> {
-    let mut advice = Vec::new();
-    if config.retention == "interest" && consumers == 0 {
-        advice.push(
-            codes::NATS_RETENTION
-                .notice(
-                    "the stream has interest retention and no consumer, so it discards events \
-                     after confirming them",
-                )
-                .with_remedy("create the consumers first, or set retention = limits"),
-        );
+/// Returns the findings about a stream for events whose subjects match `filter`.
+pub(crate) async fn examine_stream(
+    connection: &Connection,
+    info: &StreamInfo,
+    filter: &str,
+) -> Result<Vec<Notice>> {
+    let mut stream = Durability::new(info);
+    if !is_stream_name(&stream.name) {
+        return Err(Error::transient("inspect a stream").with_source(RequestError::Malformed));
     }
-    let limits = [
-        ("max_msgs", config.max_msgs),
-        ("max_bytes", config.max_bytes),
-        ("max_msgs_per_subject", config.max_msgs_per_subject),
-    ];
-    let drops = |name: &str| {
-        config.discard != "new" || name == "max_msgs_per_subject" && !config.discard_new_per_subject
-    };
-    if let Some((name, limit)) = limits.iter().find(|(name, limit)| *limit > 0 && drops(name)) {
-        let remedy = match *name {
-            "max_msgs_per_subject" => "set discard = new and discard_new_per_subject = true",
-            _ => "set discard = new",
-        };
-        advice.push(
-            codes::NATS_DISCARD
-                .notice(format!(
-                    "{name} is {limit}: above this limit the stream drops events that nobody has \
-                     read"
-                ))
-                .with_remedy(remedy),
-        );
+    match fetch_interest(connection, &stream.name, info).await {
+        Ok(interest) => stream.interest = interest,
+        Err(RequestError::Denied(_)) => {}
+        Err(cause) => {
+            return Err(Error::transient("list the stream's consumers").with_source(cause));
+        }
     }
-    if config.storage == "memory" {
-        let problem = "the stream uses memory storage, so confirmed events are lost when the \
-                       server stops";
-        advice.push(codes::NATS_STORAGE.notice(problem).with_remedy("use file storage"));
+    Ok(stream.advise(filter))
+}
+
+/// Returns the streams that take subjects of `filter`, or none if the login may not ask.
+pub(crate) async fn list_visible_streams(
+    connection: &Connection,
+    filter: &str,
+) -> Result<Vec<String>> {
+    match connection.list_streams(filter).await {
+        Err(RequestError::Denied(_)) => Ok(Vec::new()),
+        names => names.map_err(|cause| Error::transient("list streams").with_source(cause)),
     }
-    if config.persist_mode == "async" {
-        let problem = "persist_mode is async: events are confirmed before they are stored, so a \
-                       server crash can lose the latest ones";
-        advice.push(codes::NATS_STORAGE.notice(problem).with_remedy("use the default mode"));
+}
+
+/// Like [`examine_stream`], but finds nothing if the stream is missing or the login may not ask.
+pub(crate) async fn examine_if_visible(
+    connection: &Connection,
+    name: &str,
+    filter: &str,
+) -> Result<Vec<Notice>> {
+    match connection.describe_stream(name).await {
+        Ok(info) => examine_stream(connection, &info, filter).await,
+        Err(RequestError::Denied(_)) => Ok(Vec::new()),
+        Err(cause) if cause.is_absence() => Ok(Vec::new()),
+        Err(cause) => {
+            Err(Error::transient(format!("inspect the stream {name}")).with_source(cause))
+        }
     }
+}
+
+/// Returns a warning if a stream forgets an event's id before the relay's last retry.
+pub(crate) fn advise_on_window(config: &StreamConfig, retry_time: Duration) -> Option<Notice> {
     let window = Duration::from_nanos(config.duplicate_window_ns);
-    if window < retry_time {
-        advice.push(
-            codes::NATS_DUPLICATE_WINDOW
-                .notice(format!(
-                    "duplicate_window is {} s, but retries of an event can take {} s, so an event \
-                     may be stored twice",
-                    window.as_secs(),
-                    retry_time.as_secs()
-                ))
-                .with_remedy("make the window longer than the retries and the longest outage"),
-        );
+    if window >= retry_time {
+        return None;
     }
-    advice
+    let notice = codes::NATS_DUPLICATE_WINDOW.notice(format!(
+        "duplicate_window is {} s, but retries of an event can take {} s, so an event may be \
+         stored twice",
+        window.as_secs(),
+        retry_time.as_secs()
+    ));
+    let remedy = "make the window longer than the retries and the longest outage";
+    Some(name_stream(notice.with_remedy(remedy), &config.name))
 }
 
 /// Returns the longest time from an event's first attempt to the end of its last, without outages.
@@ -177,26 +175,9 @@ pub(crate) fn max_retry_duration(retry: &RetryPolicy, attempt: Duration) -> Dura
         .saturating_add(attempt.saturating_mul(retry.max_attempts))
 }
 
-/// Returns all warnings about a stream, each prefixed with the stream's name.
-pub(crate) fn list_warnings(info: &StreamInfo, retry_time: Duration) -> Vec<Notice> {
-    let mut advice = advise_on_stream(&info.config, info.state.consumer_count, retry_time);
-    let is_clustered = info.cluster.as_ref().is_some_and(|cluster| cluster.name.is_some());
-    if is_clustered && info.config.num_replicas == 1 {
-        advice.push(
-            codes::NATS_REPLICAS
-                .notice("num_replicas is 1, so one server holds all events")
-                .with_remedy("set num_replicas 3"),
-        );
-    }
-    let prefix = format!("NATS: stream {}: ", info.config.name);
-    advice.into_iter().map(|notice| notice.prefixed(&prefix)).collect()
-}
-
 #[cfg(test)]
 mod tests {
-    use async_nats::jetstream::stream::{
-        Config, DiscardPolicy, PersistenceMode, RetentionPolicy, StorageType,
-    };
+    use async_nats::jetstream::stream::Config;
 
     use super::*;
 
@@ -206,48 +187,19 @@ mod tests {
         serde_json::from_value(json).expect("it can be decoded")
     }
 
-    fn good_config() -> Config {
-        Config {
-            name: "EVENTS".into(),
-            discard: DiscardPolicy::New,
-            duplicate_window: Duration::from_secs(600),
-            ..Config::default()
-        }
-    }
-
     #[test]
-    fn what_may_be_lost_or_doubled_is_reported() {
-        let advise = |config: Config, consumers| {
-            advise_on_stream(&convert(&config), consumers, Duration::from_secs(170))
+    fn what_may_be_doubled_is_reported() {
+        let advise = |seconds| {
+            let duplicate_window = Duration::from_secs(seconds);
+            let config = Config { duplicate_window, ..Config::default() };
+            advise_on_window(&convert(&config), Duration::from_secs(170))
         };
-        assert!(advise(good_config(), 0).is_empty());
-        assert!(advise(Config { max_messages: 9, max_bytes: 9, ..good_config() }, 0).is_empty());
-        let old = Config { discard: DiscardPolicy::Old, ..good_config() };
-        assert!(advise(old.clone(), 0).is_empty(), "without a limit nothing is dropped");
-        let interest = Config { retention: RetentionPolicy::Interest, ..good_config() };
-        assert!(advise(interest.clone(), 1).is_empty());
-        let per_subject = Config { max_messages_per_subject: 5, ..good_config() };
-        let refuses = Config { discard_new_per_subject: true, ..per_subject.clone() };
-        assert!(advise(refuses, 0).is_empty());
-        let async_mode = Some(PersistenceMode::Async);
-        let short = Duration::from_secs(120);
-        for (config, parts) in [
-            (interest, ["no consumer", "set retention = limits"]),
-            (Config { max_messages: 9, ..old.clone() }, ["max_msgs is 9", "set discard = new"]),
-            (Config { max_bytes: 9, ..old }, ["max_bytes is 9", "set discard = new"]),
-            (per_subject, ["max_msgs_per_subject is 5", "discard_new_per_subject"]),
-            (Config { storage: StorageType::Memory, ..good_config() }, ["memory", "file storage"]),
-            (Config { persist_mode: async_mode, ..good_config() }, ["async", "use the default"]),
-            (Config { duplicate_window: short, ..good_config() }, ["120 s", "170 s"]),
-        ] {
-            let found = advise(config, 0);
-            assert!(found.len() == 1, "{parts:?}: {found:?}");
-            assert!(parts.iter().all(|part| found[0].contains(part)), "{found:?}");
-        }
-        assert!(check_acks_enabled(&convert(&good_config())).is_ok());
-        let silent = check_acks_enabled(&convert(&Config { no_ack: true, ..good_config() }))
-            .expect_err("refused");
-        assert!(silent.chain().contains("no_ack"));
+        assert_eq!(advise(600), None);
+        let found = advise(120).expect("too short");
+        assert!(found.contains("120 s") && found.contains("170 s"), "{found}");
+        assert!(check_acks_enabled(&convert(&Config::default())).is_ok());
+        let silent = convert(&Config { no_ack: true, ..Config::default() });
+        assert!(check_acks_enabled(&silent).expect_err("refused").chain().contains("no_ack"));
     }
 
     #[test]

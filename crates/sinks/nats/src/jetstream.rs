@@ -82,6 +82,8 @@ pub(crate) struct StreamConfig {
     pub(crate) subjects: Vec<String>,
     /// Present if the stream publishes a copy of what it stores.
     pub(crate) republish: Option<IgnoredAny>,
+    /// Present if the stream changes the subjects of what it stores.
+    pub(crate) subject_transform: Option<IgnoredAny>,
     /// The retention policy: `limits`, `interest` or `workqueue`.
     pub(crate) retention: String,
     /// Where the stream keeps its messages: `file` or `memory`.
@@ -113,4 +115,25 @@ pub(crate) struct StreamMetadata {
     /// The version of the stream's leader; empty before NATS 2.11.
     #[serde(rename = "_nats.ver")]
     pub(crate) server_version: String,
+}
+
+/// The answer to `CONSUMER.LIST`.
+#[derive(Deserialize)]
+pub(crate) struct ConsumerList {
+    pub(crate) consumers: Option<Vec<ConsumerInfo>>,
+    /// The consumers that did not answer in time.
+    pub(crate) missing: Option<Vec<IgnoredAny>>,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct ConsumerInfo {
+    pub(crate) config: ConsumerConfig,
+}
+
+/// A consumer's settings. Without a filter, it gets every message.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct ConsumerConfig {
+    pub(crate) filter_subject: String,
+    pub(crate) filter_subjects: Vec<String>,
 }

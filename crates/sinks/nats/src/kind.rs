@@ -8,17 +8,25 @@ use postrider_adapter::{
     AddressForm, Checklist, CodeGroups, Declare, Outcome, Preview, ScratchSettings, SharedParts,
     SinkAdapter, SinkProfile, TlsEndpoint, TlsPreamble, keep_names, skip_varying_destination,
 };
-use postrider_core::{Error, EventId, EventType, Key, NewEvent, Record, Result, Sink, Step, Topic};
+use postrider_core::safety::is_refused;
+use postrider_core::{
+    Error, EventId, EventType, Key, NewEvent, Notice, Record, Result, Sink, Step, Topic,
+};
 use postrider_settings::{Section, Settings, SinkContext};
 use serde::de::IgnoredAny;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::codes;
 use crate::config::NatsConfig;
-use crate::connect::{Connection, StreamNames};
-use crate::error::RequestError;
-use crate::named_stream::STREAM_NOT_FOUND;
+use crate::connect::Connection;
+use crate::error::{INSUFFICIENT_RESOURCES, RequestError, STREAM_NOT_FOUND};
+use crate::inspect;
 use crate::sink::Nats;
+use crate::subjects::widen_template;
+
+// Codes from the server's list, with which it refuses a number of replicas.
+const NO_SUITABLE_PEERS: u64 = 10_005;
+const REPLICAS_NOT_SUPPORTED: u64 = 10_074;
 
 /// `kind = "nats"`.
 pub struct NatsKind;
@@ -99,13 +107,11 @@ impl SinkAdapter for NatsKind {
         // The server's default of two minutes is shorter than the relay's retries.
         let window_ns = 10 * 60 * 1_000_000_000_u64;
         let request = json!({ "name": name, "subjects": subjects, "duplicate_window": window_ns });
-        let request = request.to_string();
-        let operation = format!("STREAM.CREATE.{name}");
-        connection.call_api::<IgnoredAny>(&operation, request.into()).await.map_err(failed)?;
+        let replicas = create_stream(&connection, &config, name, request).await.map_err(failed)?;
+        let replicas =
+            if replicas == 1 { "one replica".into() } else { format!("{replicas} replicas") };
         let subjects = subjects.join(", ");
-        Ok(vec![format!(
-            "created the stream {name} for {subjects}, with one replica and no limits"
-        )])
+        Ok(vec![format!("created the stream {name} for {subjects}, with {replicas} and no limits")])
     }
 
     fn describe_dropping(&self, _: &Section) -> Option<String> {
@@ -120,6 +126,35 @@ impl SinkAdapter for NatsKind {
             checklist.finish(Step::Advice, &Outcome::Skipped(reason.to_owned()));
         }
         true
+    }
+
+    async fn examine_topics(&self, section: &Section, topics: &[Topic]) -> Result<Vec<Notice>> {
+        if topics.is_empty() {
+            return Ok(Vec::new());
+        }
+        let config = NatsConfig::read(section);
+        let mut filters =
+            Vec::from_iter(fill_topics(&config, topics)?.iter().map(|it| widen_template(it)));
+        filters.sort();
+        filters.dedup();
+        let connection = connect(section).await?;
+        let mut notices = Vec::new();
+        for filter in filters {
+            let names = match &config.stream {
+                Some(name) => vec![name.clone()],
+                // This filter would match the streams of every application.
+                None if filter.split('.').all(|token| matches!(token, "*" | ">")) => continue,
+                None => inspect::list_visible_streams(&connection, &filter).await?,
+            };
+            for name in names {
+                for notice in inspect::examine_if_visible(&connection, &name, &filter).await? {
+                    if !notices.contains(&notice) {
+                        notices.push(notice);
+                    }
+                }
+            }
+        }
+        Ok(notices)
     }
 
     fn list_tls_endpoints(&self, section: &Section) -> Vec<TlsEndpoint> {
@@ -159,10 +194,9 @@ impl SinkAdapter for NatsKind {
     }
 
     async fn create_destination(&self, section: &Section, name: &str) -> Result<()> {
-        let config = json!({ "name": name, "subjects": [name] }).to_string();
-        let operation = format!("STREAM.CREATE.{name}");
-        let answer =
-            connect(section).await?.call_api::<IgnoredAny>(&operation, config.into()).await;
+        let request = json!({ "name": name, "subjects": [name] });
+        let connection = connect(section).await?;
+        let answer = create_stream(&connection, &NatsConfig::read(section), name, request).await;
         answer.map(drop).map_err(|cause| Error::transient("create a stream").with_source(cause))
     }
 
@@ -179,6 +213,46 @@ async fn connect(section: &Section) -> Result<Arc<Connection>> {
     Nats::new(&NatsConfig::read(section))?.ensure_connection().await
 }
 
+/// Creates a stream that is safe for events, and returns its number of replicas.
+async fn create_stream(
+    connection: &Connection,
+    config: &NatsConfig,
+    name: &str,
+    mut request: Value,
+) -> Result<u32, RequestError> {
+    // A limit that is added later then makes events wait.
+    request["discard"] = "new".into();
+    let operation = format!("STREAM.CREATE.{name}");
+    let mut replicas = 3;
+    loop {
+        request["num_replicas"] = replicas.into();
+        let answer =
+            connection.call_api::<IgnoredAny>(&operation, request.to_string().into()).await;
+        let refusal = match answer {
+            Err(RequestError::Refused(refusal)) => refusal,
+            answer => return answer.map(|_| replicas),
+        };
+        replicas = match (replicas, refusal.code) {
+            (3, REPLICAS_NOT_SUPPORTED) => 1,
+            (3, NO_SUITABLE_PEERS | INSUFFICIENT_RESOURCES) => 2,
+            (2.., _) if !is_refused(codes::NATS_REPLICAS, &config.accept) => 1,
+            _ => return Err(RequestError::Refused(refusal)),
+        };
+    }
+}
+
+/// Returns the sink's subject for each topic, with the other placeholders left in.
+fn fill_topics(config: &NatsConfig, topics: &[Topic]) -> Result<Vec<String>> {
+    let escaper = Nats::new(&config.clone().subject("{topic}"))?;
+    let mut subjects = Vec::new();
+    for topic in topics {
+        let event = NewEvent::builder(Key::new("k")?, topic.clone(), EventType::new("t")?);
+        let event = event.build()?.identified(|| EventId::from_uuid(uuid::Uuid::nil()));
+        subjects.push(config.subject.replace("{topic}", &escaper.render_subject(&event)?));
+    }
+    Ok(subjects)
+}
+
 /// Converts a subject template into a filter that matches all its subjects. Returns `None` if the
 /// first token has a placeholder, because that filter would match every stream.
 fn to_filter(subject: &str) -> Option<String> {
@@ -191,14 +265,8 @@ fn to_filter(subject: &str) -> Option<String> {
 /// Returns the subjects of a new stream. They depend on `topics` only if the sink's subject has no
 /// fixed first token.
 fn list_filters(config: &NatsConfig, topics: &[Topic]) -> Result<Vec<String>> {
-    let escaper = Nats::new(&config.clone().subject("{topic}"))?;
-    let mut filters = Vec::new();
-    for topic in topics {
-        let event = NewEvent::builder(Key::new("k")?, topic.clone(), EventType::new("t")?);
-        let event = event.build()?.identified(|| EventId::from_uuid(uuid::Uuid::nil()));
-        let topic = escaper.render_subject(&event)?;
-        filters.extend(to_filter(&config.subject.replace("{topic}", &topic)));
-    }
+    let subjects = fill_topics(config, topics)?;
+    let mut filters = Vec::from_iter(subjects.iter().filter_map(|subject| to_filter(subject)));
     // NATS refuses a stream whose subjects overlap.
     filters.sort();
     filters.dedup();
@@ -217,8 +285,6 @@ fn list_filters(config: &NatsConfig, topics: &[Topic]) -> Result<Vec<String>> {
 
 /// Returns the streams whose subjects overlap `filter`.
 async fn list_streams(connection: &Connection, filter: &str) -> Result<Vec<String>> {
-    let request = json!({ "subject": filter }).to_string();
-    let answer = connection.call_api::<StreamNames>("STREAM.NAMES", request.into()).await;
-    let names = answer.map_err(|cause| Error::transient("list streams").with_source(cause))?;
-    Ok(names.streams.unwrap_or_default())
+    let answer = connection.list_streams(filter).await;
+    answer.map_err(|cause| Error::transient("list streams").with_source(cause))
 }

@@ -3,12 +3,14 @@
 //! Invariant: an event counts as confirmed only after a stream has acknowledged that it stored the
 //! event, or had it already.
 
+mod admission;
 mod announced;
 mod build;
 mod chains;
 pub mod codes;
 mod config;
 mod connect;
+mod durability;
 mod encode;
 mod error;
 mod guard;
@@ -17,6 +19,7 @@ mod inspect;
 mod jetstream;
 #[cfg(feature = "kind")]
 pub mod kind;
+mod known_streams;
 mod login;
 mod named_stream;
 mod permits;
@@ -25,6 +28,7 @@ mod replicas;
 mod session;
 mod singles;
 mod sink;
+mod subjects;
 mod wire;
 
 pub use config::NatsConfig;

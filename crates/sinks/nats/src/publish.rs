@@ -2,16 +2,19 @@
 //!
 //! Invariant: a call returns one outcome for each record, in the records' order.
 
+use std::collections::HashSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
-use postrider_core::{Capabilities, Chain, Error, Level, Notice, Outcome, Publish, Result, Sink};
-use postrider_transport::outcomes::{fail_call, sort_outcomes, split_singles};
+use postrider_core::{Capabilities, Chain, Error, Notice, Outcome, Publish, Record, Result, Sink};
+use postrider_transport::outcomes::{Settled, fail_call, sort_outcomes, split_singles};
 use tokio::time::{Instant, timeout};
 
+use crate::admission::Admission;
 use crate::chains::Call;
+use crate::connect::Connection;
 use crate::error::no_jetstream_error;
 use crate::permits::Permits;
 use crate::sink::Nats;
@@ -22,6 +25,53 @@ const BATCH_RECORDS: usize = 512;
 const BATCH_BYTES: usize = 4 << 20;
 /// How many `publish` calls one partition may have in flight.
 const IN_FLIGHT: usize = 4;
+
+impl Nats {
+    /// Sends events whose streams were admitted.
+    async fn send(
+        &self,
+        connection: &Connection,
+        records: &[Record],
+        until: Instant,
+    ) -> Vec<Outcome> {
+        let (singles, chains) = split_singles(records);
+        let permits = &Permits::new(&self.shared_permits);
+        let keys = chains.len();
+        let call = &Call { sink: self, connection, permits, records, keys, until };
+        let chains = chains.into_iter().map(|indexes| call.send_chain(indexes));
+        let (mut settled, chains) = tokio::join!(call.send_singles(singles), join_all(chains));
+        settled.extend(chains.into_iter().flatten());
+        sort_outcomes(settled)
+    }
+
+    /// Sends the events that are not `refused`, which is sorted by index.
+    async fn send_others(
+        &self,
+        connection: &Connection,
+        records: &[Record],
+        mut refused: Vec<Settled>,
+        until: Instant,
+    ) -> Vec<Outcome> {
+        let is_other = |index: &usize| refused.binary_search_by_key(index, |(at, _)| *at).is_err();
+        let indexes = Vec::from_iter((0..records.len()).filter(is_other));
+        let others = Vec::from_iter(indexes.iter().map(|index| records[*index].clone()));
+        let outcomes = self.send(connection, &others, until).await;
+        let mut stopped_keys = HashSet::new();
+        for (record, outcome) in others.iter().zip(&outcomes) {
+            if !matches!(outcome, Outcome::Confirmed | Outcome::Duplicate) {
+                stopped_keys.insert(record.event.key());
+            }
+        }
+        // Only a key's first event that is not delivered may fail.
+        for (index, outcome) in &mut refused {
+            if stopped_keys.contains(records[*index].event.key()) {
+                *outcome = Outcome::HeldBack;
+            }
+        }
+        refused.extend(indexes.into_iter().zip(outcomes));
+        sort_outcomes(refused)
+    }
+}
 
 #[async_trait]
 impl Sink for Nats {
@@ -48,31 +98,22 @@ impl Sink for Nats {
             Ok(connection) => connection,
             Err(error) => return fail_call(records, &error),
         };
-        if let Some(stream) = &self.stream
-            && let Err(error) = stream.learn(&connection, self, records).await
-        {
-            return fail_call(records, &error);
-        }
         let until = Instant::now() + batch.sending_time();
-        let (singles, chains) = split_singles(records);
-        let permits = &Permits::new(&self.shared_permits);
-        let keys = chains.len();
-        let call = &Call { sink: self, connection: &connection, permits, records, keys, until };
-        let chains = chains.into_iter().map(|indexes| call.send_chain(indexes));
-        let (mut settled, chains) = tokio::join!(call.send_singles(singles), join_all(chains));
-        settled.extend(chains.into_iter().flatten());
-        sort_outcomes(settled)
+        let mut admission = Admission::new(self, &connection, until);
+        let refused = admission.refuse(records).await;
+        let outcomes = if refused.is_empty() {
+            self.send(&connection, records, until).await
+        } else {
+            Box::pin(self.send_others(&connection, records, refused, until)).await
+        };
+        admission.record(&outcomes);
+        outcomes
     }
 
-    /// Connects and inspects the stream. Publishes nothing. Logs settings that can lose or repeat
-    /// events.
+    /// Connects and inspects the stream. Publishes nothing. Refuses an unsafe stream, and logs the
+    /// other settings that can lose or repeat events.
     async fn check(&self) -> Result<()> {
-        for notice in self.examine().await? {
-            if notice.code.is_some_and(|code| code.level != Level::Note) {
-                tracing::warn!(event = "nats_weak_setting", code = notice.code_id(), "{notice}");
-            }
-        }
-        Ok(())
+        self.streams.judge(self.examine().await?)
     }
 
     async fn examine(&self) -> Result<Vec<Notice>> {

@@ -374,7 +374,12 @@ impl Shared {
             state.last_error = Some(text.to_owned());
             return;
         }
-        for (_, waiter) in state.waiting.extract_if(|_, one| one.api_subject.as_deref() == denied) {
+        // A server maps its own domain's prefix to `$JS.API`, and may name the mapped subject.
+        let operation = denied.and_then(parse_operation);
+        let is_denied = |one: &Waiter| {
+            operation.is_some() && one.api_subject.as_deref().and_then(parse_operation) == operation
+        };
+        for (_, waiter) in state.waiting.extract_if(|_, one| is_denied(one)) {
             // The caller may have stopped waiting just now.
             let _ = waiter.sender.send(Err(RequestError::Denied(text.to_owned())));
         }
@@ -384,4 +389,9 @@ impl Shared {
         let id = u64::from_str_radix(subject.strip_prefix(&self.inbox)?, 16).ok()?;
         self.lock().waiting.remove(&id)
     }
+}
+
+/// Returns the part of an API subject that follows its prefix, such as `STREAM.NAMES`.
+fn parse_operation(subject: &str) -> Option<&str> {
+    subject.split_once(".API.").map(|(_, operation)| operation)
 }

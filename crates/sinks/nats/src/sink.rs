@@ -27,9 +27,11 @@ use crate::error::{
 };
 use crate::guard::Pipelining;
 use crate::inspect;
+use crate::known_streams::KnownStreams;
 use crate::login::Login;
 use crate::named_stream::NamedStream;
 use crate::permits::SHARED_PERMITS;
+use crate::subjects::widen_template;
 
 /// The longest subject, in bytes. The whole `HPUB` line must fit the server's `max_control_line`,
 /// which is 4,096 by default.
@@ -48,7 +50,10 @@ pub struct Nats {
     pub(crate) login: Reloading<Login>,
     pub(crate) announced: Arc<AnnouncedServers>,
     pub(crate) subject: Template,
+    /// The setting `subject` as it was written.
+    pub(crate) subject_text: String,
     pub(crate) stream: Option<NamedStream>,
+    pub(crate) streams: KnownStreams,
     pub(crate) pipelining: Option<Pipelining>,
     composer: Composer,
     unroutable: Unroutable,
@@ -75,7 +80,9 @@ impl Nats {
             login: Reloading::new(config.clone(), &config.tls)?,
             announced: Arc::new(AnnouncedServers::new(config)),
             subject,
+            subject_text: config.subject.clone(),
             stream: config.stream.clone().map(NamedStream::new),
+            streams: KnownStreams::new(&config.accept),
             pipelining: Pipelining::new(config),
             composer: build_composer(config)?,
             unroutable: config.unroutable,
@@ -223,7 +230,8 @@ impl Nats {
                     && stream.takes(subject)
                 {
                     // The subject has moved to another stream.
-                    stream.remember(Vec::new());
+                    stream.remember(&[]);
+                    self.streams.forget();
                 }
                 answer_error(answer, self.unroutable)
             }
@@ -258,20 +266,30 @@ impl Nats {
         }
     }
 
-    /// Inspects the configured stream, or the stream of a constant subject. Returns settings that
-    /// can lose or repeat events.
+    /// Inspects the configured stream, or the only stream that takes the sink's subjects. Returns
+    /// settings that can lose or repeat events.
     pub(crate) async fn check_stream(&self, connection: &Connection) -> Result<Vec<Notice>> {
         let named = self.stream_name();
         let found = inspect::fetch_stream_info(connection, named, self.subject.constant()).await?;
+        let filter = widen_template(&self.subject_text);
         let Some(info) = found else {
             let parks = self.unroutable == Unroutable::Park;
             let warning = if parks { inspect::warn_of_domain(connection) } else { None };
-            return Ok(Vec::from_iter(warning));
+            let mut notices = Vec::from_iter(warning);
+            // Of several streams, or without a fixed first token, only the events show which ones
+            // are used.
+            if !filter.starts_with(['*', '>'])
+                && let [name] = &inspect::list_visible_streams(connection, &filter).await?[..]
+            {
+                notices.extend(inspect::examine_if_visible(connection, name, &filter).await?);
+            }
+            return Ok(notices);
         };
         let window = info.config.duplicate_window_ns / 1_000_000;
         self.duplicate_window_ms.store(window, Ordering::Relaxed);
         inspect::check_acks_enabled(&info.config)?;
-        let mut notices = inspect::list_warnings(&info, self.retry_time);
+        let mut notices = inspect::examine_stream(connection, &info, &filter).await?;
+        notices.extend(inspect::advise_on_window(&info.config, self.retry_time));
         if let Some(pipelining) = &self.pipelining
             && let Err(reason) = pipelining.find_guard(self, connection).await
         {
@@ -281,7 +299,7 @@ impl Nats {
             )));
         }
         if let Some(stream) = &self.stream {
-            stream.remember(info.config.subjects);
+            stream.remember(&info.config.subjects);
         }
         Ok(notices)
     }

@@ -53,8 +53,10 @@ impl Broker for JetStream {
     fn build_sink(&self, name: &str, proxy: Option<u16>) -> Result<Arc<dyn Sink>> {
         let port = proxy.unwrap_or(self.server.address().port());
         let server = Secret::new(format!("nats://127.0.0.1:{port}"));
-        let config =
+        let mut config =
             NatsConfig::new(vec![server]).subject(format!("{name}.{{topic}}")).stream(name);
+        // Some runs leave the disk out, for the sink and its baseline alike.
+        config.accept.push("nats.storage".to_owned());
         Ok(Arc::new(postrider_sink_nats::Nats::new(&config)?))
     }
 

@@ -80,7 +80,7 @@ impl Stream {
         let url = self.server.url();
         format!(
             "kind = 'nats'\nservers = ['{url}']\nstream = '{STREAM}'\ntimeout = '2m'\n\
-             publish_timeout = '3m'\n"
+             publish_timeout = '3m'\naccept = ['nats.storage']\n"
         )
     }
 

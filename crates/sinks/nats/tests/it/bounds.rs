@@ -18,8 +18,14 @@ fn log_in() -> Script {
     Script::new().send("INFO {}\r\n").receive_until("PING\r\n").send("PONG\r\nPONG\r\n")
 }
 
+/// Forbids the search for the event's stream, and waits for the event.
+fn deny_search(logged_in: Script) -> Script {
+    let denial = "-ERR 'Permissions Violation for Publish to \"$JS.API.STREAM.NAMES\"'\r\n";
+    logged_in.receive_until("STREAM.NAMES ").send(denial).receive_until("HPUB events.orders ")
+}
+
 fn await_event() -> Script {
-    log_in().receive_until("HPUB events.orders ")
+    deny_search(log_in())
 }
 
 /// Answers a request, which starts at its reply subject.
@@ -64,11 +70,25 @@ async fn a_stream_name_from_the_server_cannot_add_a_command() {
     assert!(error.contains("malformed"), "{error}");
 }
 
+/// The peer would confirm the event, but never answers the search for its stream.
+#[tokio::test]
+async fn silence_does_not_pass_for_a_safe_stream() {
+    let script = log_in().receive_until("HPUB events.orders ").answer(|to| reply(to, ACK));
+    let peer = Peer::start_with_script(script).unwrap();
+    let config = config(format!("nats://127.0.0.1:{}", peer.port()));
+    let config = config.timeout(Duration::from_millis(100)).connect_timeout(TIMEOUT);
+    for sink in [sink(&config), sink(&config.clone().stream("a"))] {
+        for number in 0..5 {
+            assert_ne!(fail(&sink, &one("a", number)).await.kind(), ErrorKind::Permanent);
+        }
+    }
+}
+
 /// The good server wants a token, and an answer to its ping. It then announces its shutdown.
 #[tokio::test]
 async fn the_sink_passes_a_hostile_server_and_leaves_one_that_stops() {
     let greeted = Script::new().send("INFO {}\r\n").receive_until(r#""auth_token":"t""#);
-    let script = greeted.send("PONG\r\nPONG\r\n").receive_until("HPUB events.orders ");
+    let script = deny_search(greeted.send("PONG\r\nPONG\r\n"));
     let script = script.send("INFO {\"ldm\":true}\r\n").answer(|to| reply(to, ACK));
     let good =
         Peer::start_with_script(script.send("PING\r\n").receive_until("PONG\r\n").close()).unwrap();

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use crate::deployments::{find_ports, wait_until};
 use crate::failures::sized;
+use crate::safety::accept;
 use crate::{
     STREAM, catch_all_stream, config, confirm, connect_admin, one, publish, read_stored, sink,
     start, start_server_with,
@@ -20,8 +21,9 @@ use crate::{
 const PREVIOUS_ID: &str = "Nats-Expected-Last-Msg-Id";
 const BATCH_ID: &str = "Nats-Batch-Id";
 
+/// Some of these tests put a stream with one replica into a cluster.
 fn configure(server: &Server) -> NatsConfig {
-    config(server.url()).stream(STREAM).timeout(Duration::from_secs(20))
+    accept(config(server.url()), "nats.replicas").stream(STREAM).timeout(Duration::from_secs(20))
 }
 
 fn build_chain(key: &str, events: u64) -> Vec<Record> {
@@ -29,7 +31,7 @@ fn build_chain(key: &str, events: u64) -> Vec<Record> {
 }
 
 /// Returns a letter for each outcome: confirmed, duplicate, permanent, retried or held back.
-async fn send(sink: &Nats, records: &[Record]) -> String {
+pub(crate) async fn send(sink: &Nats, records: &[Record]) -> String {
     let to_letter = |outcome: &Outcome| match outcome {
         Outcome::Confirmed => 'c',
         Outcome::Duplicate => 'd',
@@ -58,14 +60,14 @@ async fn count_with_header(context: &Context, name: &str) -> usize {
 }
 
 /// Returns a stream's settings as JSON, because the client's type lacks `allow_atomic`.
-fn replicate(num_replicas: usize, is_atomic: bool) -> Value {
+pub(crate) fn replicate(num_replicas: usize, is_atomic: bool) -> Value {
     let mut settings = json!(stream::Config { num_replicas, ..catch_all_stream() });
     settings["allow_atomic"] = is_atomic.into();
     settings
 }
 
 /// Creates or updates the stream, and returns whether that worked.
-async fn apply(context: &Context, verb: &str, settings: &Value) -> bool {
+pub(crate) async fn apply(context: &Context, verb: &str, settings: &Value) -> bool {
     let answer = context.request(format!("STREAM.{verb}.{STREAM}"), settings).await;
     answer.is_ok_and(|answer: Value| answer["error"].is_null())
 }
@@ -159,7 +161,7 @@ async fn a_repeated_id_lets_nothing_pass_a_refused_event() {
     assert_stored(&context, &chain[..1]).await;
 }
 
-async fn start_cluster(version: Version, stream: &Value) -> ([Server; 3], Context) {
+pub(crate) async fn start_cluster(version: Version, stream: &Value) -> ([Server; 3], Context) {
     let ports = find_ports::<3>();
     let routes = ports.map(|port| format!("nats://127.0.0.1:{port}"));
     let servers = [0, 1, 2].map(|node| {

@@ -10,6 +10,7 @@ mod guide;
 mod hostile;
 mod proxy;
 mod reserved;
+mod safety;
 mod suite;
 mod templates;
 
