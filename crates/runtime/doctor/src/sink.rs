@@ -77,9 +77,10 @@ pub(crate) async fn examine_sink(
 
 /// Returns the outcome of the checks for an unsafe destination that have found nothing.
 fn describe_coverage(config: &SinkConfig, topics: &[Topic]) -> Outcome {
-    let names = config.chosen.adapter.list_destinations(&config.chosen.section).concat();
-    let unknown = if topics.is_empty() { names } else { names.replace("{topic}", "") };
-    if unknown.contains('{') {
+    let names = config.chosen.adapter.list_destinations(&config.chosen.section);
+    let known = if topics.is_empty() { "" } else { "{topic}" };
+    // One fixed name, such as that of the stream behind varying subjects, is enough.
+    if !names.is_empty() && names.iter().all(|name| name.replace(known, "").contains('{')) {
         return Outcome::Skipped("the destination depends on the event".to_owned());
     }
     Outcome::Passed
