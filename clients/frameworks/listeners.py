@@ -66,5 +66,7 @@ def a_listener_acknowledges_only_what_is_committed(application: str) -> None:
                 "failed commits", lambda: count_acknowledged() or count_commits() > FAILURES
             )
             expect("acknowledged records while commits fail", count_acknowledged(), 0)
-        listener.wait_until("four acknowledged records", lambda: count_acknowledged() == 4)
+        # The end of each transaction takes an offset too.
+        end = relay.read_topic(topic)[3].offset() + 1
+        listener.wait_until("four acknowledged records", lambda: count_acknowledged() >= end)
     expect("shipments", store.list_numbers("SELECT details FROM shipments ORDER BY number"), [1, 2])

@@ -30,6 +30,7 @@ struct Plan {
     /// The port of each broker, and the port that is advertised for it.
     ports: Vec<(u16, u16)>,
     refusal: Option<i16>,
+    delays_next: bool,
 }
 
 impl KafkaProxy {
@@ -67,6 +68,22 @@ impl KafkaProxy {
     pub fn refuse(&self, code: Option<i16>) {
         self.nodes.iter().for_each(|node| node.plan().refusal = code);
     }
+
+    /// Keeps the next request with records from the first broker until [`release`](Self::release).
+    pub fn delay_next(&self) {
+        self.nodes[0].hold();
+        self.nodes[0].plan().delays_next = true;
+    }
+
+    /// Returns whether that request has come.
+    pub fn is_delaying(&self) -> bool {
+        self.nodes[0].is_holding()
+    }
+
+    /// Passes that request on, even if its client is gone.
+    pub fn release(&self) {
+        self.nodes[0].release();
+    }
 }
 
 impl Protocol for Plan {
@@ -77,8 +94,8 @@ impl Protocol for Plan {
         measure_sized_frame(bytes)
     }
 
-    fn can_hold(&mut self, _: &[u8]) -> bool {
-        false
+    fn can_hold(&mut self, frame: &[u8]) -> bool {
+        ProduceRequest::read(&frame[4..]).is_some() && std::mem::take(&mut self.delays_next)
     }
 
     fn handle_request(&mut self, (): &mut (), request: Vec<u8>) -> Action {
