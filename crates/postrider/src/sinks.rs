@@ -22,7 +22,7 @@ pub mod jsonl {
 pub mod kafka {
     pub use postrider_sink_kafka::{
         AuthConfig, AuthMethod, Encoding, Kafka, KafkaConfig, MessageConfig, Names, RecordTime,
-        RegistryConfig, Sasl, Subjects, TlsConfig,
+        RegistryConfig, Sasl, Subjects, TlsConfig, Transactions,
     };
 }
 

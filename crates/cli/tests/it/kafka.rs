@@ -4,10 +4,9 @@
 mod tokens;
 
 use postrider_core::NewEvent;
-use postrider_servers::kafka::Tenant;
+use postrider_servers::fixtures::kafka::{Isolation, Reader, Record};
+use postrider_servers::kafka::{KafkaProxy, Tenant};
 use postrider_servers::wait::DEADLINE;
-use rdkafka::ClientConfig;
-use rdkafka::consumer::{BaseConsumer, Consumer};
 use rustix::process::Signal;
 
 use crate::harness::{Home, build_event, eventually, save};
@@ -26,15 +25,14 @@ fn make_topic(broker: &Tenant, limit: &str) {
         .expect("created");
 }
 
-fn count(broker: &Tenant) -> u64 {
-    let mut config = ClientConfig::new();
-    config.set("bootstrap.servers", broker.address.to_string());
-    let consumer: BaseConsumer = config.create().expect("a consumer");
-    let count_in = |partition| {
-        let marks = consumer.fetch_watermarks(&broker.name(TOPIC), partition, DEADLINE);
-        marks.map(|(first, end)| end.abs_diff(first)).expect("the topic")
-    };
-    (0..PARTITIONS).map(count_in).sum()
+fn read_payloads(broker: &Tenant, isolation: Isolation) -> Vec<Vec<u8>> {
+    let reader = Reader::new(&broker.address.to_string(), isolation, DEADLINE).expect("a reader");
+    let records = reader.read_topic(&broker.name(TOPIC)).expect("the topic");
+    records.iter().map(|record| record.payload().unwrap_or_default().to_vec()).collect()
+}
+
+fn count(broker: &Tenant) -> usize {
+    read_payloads(broker, Isolation::Committed).len()
 }
 
 fn event(key: &str, payload: String) -> NewEvent {
@@ -132,6 +130,34 @@ fn an_oversize_event_parks_with_the_topics_limit_and_only_its_key_waits() {
     eventually("the key flows again", || (count(&broker) == 4 + 3).then_some(()));
     relay.send_signal(Signal::TERM);
     assert_eq!(relay.wait_for_exit(), Some(0));
+}
+
+#[test]
+#[ignore = "needs: kafka"]
+fn a_request_that_is_delayed_across_a_restart_does_not_become_the_keys_last_record() {
+    let broker = Tenant::join_shared().expect("a broker");
+    make_topic(&broker, USUAL_LIMIT);
+    let proxy = KafkaProxy::start(&[broker.address]).expect("a proxy");
+    let home = Home::with_outbox();
+    let (brokers, topic) = (proxy.address(), broker.name(TOPIC));
+    let config = format!(
+        "source = {{ kind = 'sqlite', url = 'app.db' }}\nadmin.listen = 'off'\n\
+         sink = [{{ kind = 'kafka', brokers = '{brokers}', topic = '{topic}' }}]"
+    );
+    home.write("postrider.toml", config);
+    let relay = home.start(&["run"]);
+    proxy.delay_next();
+    append(&home, &[event("a", "1".into())]);
+    eventually("the request is delayed", || proxy.is_delaying().then_some(()));
+    relay.send_signal(Signal::KILL);
+    relay.wait_for_exit();
+    append(&home, &[event("a", "2".into())]);
+    home.postrider(&["run", "--once"]).expect(0);
+    proxy.release();
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    for isolation in [Isolation::Committed, Isolation::Uncommitted] {
+        assert_eq!(read_payloads(&broker, isolation), [b"1", b"2"], "{isolation:?}");
+    }
 }
 
 #[test]

@@ -99,7 +99,7 @@ fn a_replay_warns_of_every_other_sink_that_drops_duplicates_too() {
         (redis, Some("in the last 10m")),
         (&format!("{redis}\nseen_for = '0s'"), None),
         (kafka, None),
-        (&format!("{kafka}\ntransactions = 'a'"), Some("with transactions")),
+        (&format!("{kafka}\ntransactions = 'a'"), Some("with named transactions")),
         (stream, Some("the stream's latest")),
     ] {
         let config = format!("[source]\nkind = 'sqlite'\nurl = 'app.db'\n[[sink]]\n{sink}\n");

@@ -15,7 +15,7 @@ impl SinkSettings for KafkaConfig {
 
     /// Refuses two sinks with the same `transactions` name: they would fence each other.
     fn check_beside(&self, other: &Self, other_name: &str) -> Result<()> {
-        match &self.transactions {
+        match self.transactions.name() {
             Some(name) if self.transactions == other.transactions => {
                 let text = format!("{other_name} also uses the name {name:?}");
                 Err(Error::for_setting("transactions", text).with_remedy("choose another name"))

@@ -5,18 +5,15 @@ pub(crate) use postrider_core::codes::*;
 postrider_core::codes! {
     /// The codes of Kafka.
     KAFKA {
-        Advice Warning KAFKA_REPLICAS "kafka.replicas" "events are lost if one broker fails"
+        Connect Problem KAFKA_TRANSACTIONS "kafka.transactions"
+            "without transactions, a delayed event can arrive after newer events of its key"
+            or "let the brokers and the login use transactions, or set transactions = false";
+        Safety Problem KAFKA_REPLICAS "kafka.replicas" "events are lost if one broker fails"
             or "raise the topic's replication factor to 3";
-        Advice Warning KAFKA_MIN_IN_SYNC "kafka.min-in-sync"
+        Safety Problem KAFKA_MIN_IN_SYNC "kafka.min-in-sync"
             "while the other replicas lag, an event can be confirmed although only one broker has \
                 it"
             or "set min.insync.replicas=2 on the topic";
-        Optional Note KAFKA_PIPELINING "kafka.pipelining"
-            "a key advances by one event for each round trip"
-            => "spread the events over more keys, or use Apache Kafka";
-        Optional Note KAFKA_COMPACTED "kafka.compacted"
-            "a delayed request can arrive after newer events, and compaction then keeps an old one"
-            or "set `transactions`, or at least `pipelining = false`";
         Delivery Problem KAFKA_SIZE "kafka.size" "the broker refuses events of this size"
             => "set max.message.bytes=22020096 on the topic, which fits the largest event";
         Delivery Problem KAFKA_RECORD "kafka.record" "a rule of the topic rejects these events"

@@ -1,7 +1,7 @@
 //! Remembers the ids of committed events, by reading the notes in the transactions topic.
 //!
 //! Each transaction commits its events together with a *note*: a record with their ids
-//! (`transact.rs`). To catch up, a producer commits a *marker*, which is a note with a random
+//! (`notes.rs`). To catch up, a producer commits a *marker*, which is a note with a random
 //! value, and reads the notes up to it. A `read_committed` consumer sees the marker only when no
 //! earlier transaction is open. All producers of a sink share one consumer, the *reader*.
 //!

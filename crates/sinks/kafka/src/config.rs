@@ -5,12 +5,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use postrider_core::safety::check_accept;
 use postrider_core::{Error, Result, Secret, Unroutable};
 use postrider_encoding::{Encoding, MessageConfig};
 use postrider_settings::units::{TIMEOUTS, to_millis};
-use postrider_settings::{Settings, choices};
+use postrider_settings::{Setting, Settings, Shape, Value, choices};
 use postrider_transport::{AuthConfig, TlsConfig};
 
+use crate::codes;
 use crate::encode::find_topic_name_problem;
 use crate::overrides;
 use crate::registry_config::RegistryConfig;
@@ -48,6 +50,55 @@ pub enum Sasl {
 
 choices!(Sasl { Plain = "plain", ScramSha256 = "scram-sha-256", ScramSha512 = "scram-sha-512" });
 
+/// Whether and how the sink uses Kafka's transactions. `true`, `false` and a name convert into it.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub enum Transactions {
+    /// Transactions keep a delayed event from arriving after newer events of its key.
+    #[default]
+    On,
+    /// There are no transactions.
+    Off,
+    /// Transactions also drop duplicates. The name is the prefix of the transactional ids.
+    Named(String),
+}
+
+impl Transactions {
+    pub(crate) fn name(&self) -> Option<&str> {
+        if let Self::Named(name) = self { Some(name) } else { None }
+    }
+}
+
+impl From<bool> for Transactions {
+    fn from(is_on: bool) -> Self {
+        if is_on { Self::On } else { Self::Off }
+    }
+}
+
+impl From<String> for Transactions {
+    fn from(name: String) -> Self {
+        Self::Named(name)
+    }
+}
+
+impl From<&str> for Transactions {
+    fn from(name: &str) -> Self {
+        Self::Named(name.to_owned())
+    }
+}
+
+impl Setting for Transactions {
+    const SHAPE: Shape = Shape::TextOrSwitch;
+
+    fn from_value(value: Value) -> Self {
+        match value {
+            Value::Absent => Self::On,
+            Value::Switch(is_on) => is_on.into(),
+            name => String::from_value(name).into(),
+        }
+    }
+}
+
 /// Settings of the sink that publishes each event as a record of a Kafka topic.
 ///
 /// The settings of a [`Kafka`](crate::Kafka) sink.
@@ -82,17 +133,17 @@ pub struct KafkaConfig {
     /// TLS certificates, and whether unencrypted connections to other hosts are allowed.
     #[setting(flatten)]
     pub tls: TlsConfig,
-    /// Sends a busy key's events without a round trip for each. It is used only with Apache Kafka,
-    /// and never with `record_time = "appended"`.
-    #[setting(default = "true")]
-    pub pipelining: bool,
-    /// Turns on Kafka transactions, so that `read_committed` consumers see each event once. The
-    /// value is the prefix of the transactional ids. It must be unique among the sinks on these
-    /// brokers.
-    pub transactions: Option<String>,
-    /// With `transactions`: the topic in which the ids of sent events are recorded.
+    /// By default, transactions keep a delayed event from arriving after newer events of its key.
+    /// `false` turns them off. A name also drops duplicates for `read_committed` consumers; it must
+    /// be unique among the sinks on these brokers.
+    #[setting(shape = TextOrSwitch)]
+    pub transactions: Transactions,
+    /// With a name in `transactions`: the topic in which the ids of sent events are recorded.
     #[setting(default = "postrider-transactions")]
     pub transactions_topic: String,
+    /// The codes of the risks with which the sink sends anyway, such as `kafka.replicas`.
+    #[setting(shape = Texts, comma_separated)]
+    pub accept: Vec<String>,
     /// Additional librdkafka settings, such as `compression.type`. Settings that could lose,
     /// reorder or hide events are refused.
     pub librdkafka: BTreeMap<String, Secret>,
@@ -143,7 +194,8 @@ impl KafkaConfig {
             return Err(Error::for_setting("encoding", problem)
                 .with_remedy("use \"plain\" or \"cloudevents-binary\""));
         }
-        if let Some(name) = &self.transactions {
+        check_accept(&self.accept, codes::KAFKA)?;
+        if let Some(name) = self.transactions.name() {
             let is_name = (1..=MAX_TRANSACTIONS_BYTES).contains(&name.len());
             if !is_name || name.chars().any(char::is_control) {
                 let problem = format!(
@@ -179,6 +231,19 @@ mod tests {
     }
 
     #[test]
+    fn transactions_are_on_unless_they_are_turned_off_or_named() {
+        for (more, expected) in [
+            ("", Transactions::On),
+            ("transactions = true", Transactions::On),
+            ("transactions = false", Transactions::Off),
+            ("transactions = 'false'", Transactions::Off),
+            ("transactions = 'shop'", "shop".into()),
+        ] {
+            assert_eq!(read(more).expect("valid").transactions, expected, "{more}");
+        }
+    }
+
+    #[test]
     fn impossible_values_are_refused_by_key() {
         assert!(read("topics = 'a'").is_err());
         assert!(read("unroutable = 'drop'").expect_err("unknown").contains("park"));
@@ -192,6 +257,7 @@ mod tests {
             ("auth = 'token-file'\ntoken_file = 'a'\nuser = 'a'", "remove sasl, user"),
             ("auth = 'oauth'", "token_url"),
             ("client_key_file = 'a'", "client_certificate_file"),
+            ("accept = ['kafka.transactions']", "kafka.replicas"),
             ("transactions = ''", "transactions"),
             ("transactions = 'a\tb'", "no other sink"),
             ("transactions = 'a'\ntransactions_topic = 'a b'", "transactions_topic"),

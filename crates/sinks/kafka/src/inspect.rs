@@ -3,36 +3,66 @@
 //! Invariant: each request has a timeout, and blocks no thread of the runtime. It creates a topic
 //! only if `create_topics` is set.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use postrider_core::{Error, Notice, Result};
-use postrider_encoding::Template;
+use futures_util::future::try_join_all;
+use postrider_core::{Error, Result};
 use rdkafka::admin::{AdminClient, AdminOptions, OwnedResourceSpecifier, ResourceSpecifier};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::config::FromClientConfig;
-use rdkafka::error::RDKafkaErrorCode as Code;
+use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
+use rdkafka::metadata::{MetadataBroker, MetadataPartition};
 use rdkafka::producer::Producer as _;
 
-use crate::codes;
-use crate::connect::Producer;
-use crate::error::{is_missing, metadata_error};
+use crate::connect::{Producer, run_blocking};
+use crate::error::{create_error, is_missing, metadata_error};
 use crate::login::Login;
 
 /// How often to poll for a topic that is being created.
 const POLL: Duration = Duration::from_millis(50);
 /// How long the client waits before it asks for a producer id again.
 const ID_RETRY: Duration = Duration::from_millis(500);
-/// The most topics whose policy is fetched. The answer has every setting of each.
+/// How many topics' metadata is fetched at the same time.
+const CONCURRENT_CHECKS: usize = 16;
+/// The most topics in one request for settings. The answer has every setting of each.
 const MAX_TOPICS: usize = 500;
 const LIMIT: &str = "max.message.bytes";
 const POLICY: &str = "cleanup.policy";
-const MIN_IN_SYNC: &str = "min.insync.replicas";
+pub(crate) const MIN_IN_SYNC: &str = "min.insync.replicas";
+
+/// Where a topic's records are kept.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Layout {
+    /// How many of the cluster's brokers are running.
+    pub(crate) brokers: usize,
+    /// The id of one of them.
+    pub(crate) broker: Option<i32>,
+    /// The fewest replicas that a partition has.
+    pub(crate) replicas: usize,
+    /// Whether each partition has a leader, and all its replicas in sync.
+    pub(crate) is_healthy: bool,
+}
+
+impl Layout {
+    fn new(brokers: &[MetadataBroker], partitions: &[MetadataPartition]) -> Self {
+        let is_whole =
+            |it: &MetadataPartition| it.leader() >= 0 && it.isr().len() >= it.replicas().len();
+        let replicas = partitions.iter().map(|one| one.replicas().len()).min().unwrap_or_default();
+        Self {
+            brokers: brokers.len(),
+            broker: brokers.first().map(MetadataBroker::id),
+            replicas,
+            is_healthy: partitions.iter().all(is_whole),
+        }
+    }
+}
 
 /// What the brokers' metadata says about a topic.
 #[derive(Debug)]
 pub(crate) enum TopicStatus {
-    Exists,
+    Exists(Layout),
     Missing,
     /// The metadata has this error for the topic.
     Refused(Code),
@@ -50,13 +80,24 @@ pub(crate) async fn fetch_topic_status(
     let producer = Arc::clone(producer);
     let login = Arc::clone(login);
     let topic = topic.map(str::to_owned);
-    let task = tokio::task::spawn_blocking(move || {
-        fetch_topic_status_blocking(&producer, &login, topic.as_deref())
-    });
-    task.await.map_err(|error| Error::transient("fetch metadata from Kafka").with_source(error))?
+    run_blocking(move || fetch_topic_status_blocking(&producer, &login, topic.as_deref())).await
 }
 
-fn fetch_topic_status_blocking(
+/// Like [`fetch_topic_status`], for each of several topics.
+pub(crate) async fn fetch_topic_statuses(
+    producer: &Arc<Producer>,
+    login: &Arc<Login>,
+    topics: &[&str],
+) -> Result<Vec<TopicStatus>> {
+    let mut statuses = Vec::with_capacity(topics.len());
+    for topics in topics.chunks(CONCURRENT_CHECKS) {
+        let checks = topics.iter().map(|topic| fetch_topic_status(producer, login, Some(topic)));
+        statuses.extend(try_join_all(checks).await?);
+    }
+    Ok(statuses)
+}
+
+pub(crate) fn fetch_topic_status_blocking(
     producer: &Producer,
     login: &Login,
     topic: Option<&str>,
@@ -73,7 +114,8 @@ fn fetch_topic_status_blocking(
         if is_first {
             let _ = producer.inner().client().fetch_metadata(topic, left.min(ID_RETRY));
         }
-        let Some(topic) = topic else { return Ok(TopicStatus::Exists) };
+        let brokers = metadata.brokers();
+        let Some(topic) = topic else { return Ok(TopicStatus::Exists(Layout::new(brokers, &[]))) };
         let found = metadata.topics().iter().find(|one| one.name() == topic);
         let code = match found {
             None => Some(Code::UnknownTopicOrPartition),
@@ -81,11 +123,8 @@ fn fetch_topic_status_blocking(
         };
         match code {
             None => {
-                let mut partitions = found.into_iter().flat_map(|one| one.partitions());
-                let is_healthy = partitions
-                    .all(|one| one.leader() >= 0 && one.isr().len() >= one.replicas().len());
-                producer.remember_topic(topic, is_healthy);
-                return Ok(TopicStatus::Exists);
+                let partitions = found.map(|one| one.partitions()).unwrap_or_default();
+                return Ok(TopicStatus::Exists(Layout::new(brokers, partitions)));
             }
             // The topic is being created.
             Some(Code::LeaderNotAvailable) if Instant::now() < until => std::thread::sleep(POLL),
@@ -93,75 +132,6 @@ fn fetch_topic_status_blocking(
             Some(code) => return Ok(TopicStatus::Refused(code)),
         }
     }
-}
-
-/// Returns a warning if the loss of one broker can lose confirmed events of a topic.
-pub(crate) async fn examine_replicas(
-    producer: &Arc<Producer>,
-    login: &Login,
-    topic: &str,
-) -> Option<Notice> {
-    let producer = Arc::clone(producer);
-    let name = topic.to_owned();
-    let timeout = login.connect_timeout();
-    let task = tokio::task::spawn_blocking(move || {
-        let metadata = producer.inner().client().fetch_metadata(Some(&name), timeout).ok()?;
-        let partitions = metadata.topics().first()?.partitions();
-        Some((metadata.brokers().len(), partitions.iter().map(|one| one.replicas().len()).min()?))
-    });
-    // A cluster of one broker gets no advice, because it cannot have more replicas.
-    let Ok(Some((2.., replicas))) = task.await else { return None };
-    let min_in_sync = fetch_topic_setting(login, topic, MIN_IN_SYNC).await;
-    let notice = advise_on_replicas(replicas, min_in_sync.as_deref())?;
-    Some(notice.prefixed(&format!("Kafka: topic {topic}: ")))
-}
-
-fn advise_on_replicas(replicas: usize, min_in_sync: Option<&str>) -> Option<Notice> {
-    match (replicas, min_in_sync) {
-        (1, _) => Some(
-            codes::KAFKA_REPLICAS
-                .notice("a partition has only one replica")
-                .with_remedy("raise the topic's replication factor to 3"),
-        ),
-        // With two replicas, a higher minimum would stop delivery at each restart of a broker.
-        (3.., Some("1")) => Some(
-            codes::KAFKA_MIN_IN_SYNC
-                .notice("min.insync.replicas is 1")
-                .with_remedy("set min.insync.replicas=2"),
-        ),
-        _ => None,
-    }
-}
-
-/// Returns advice if one of the topics that `template` can name is compacted.
-pub(crate) async fn examine_compaction(
-    producer: Arc<Producer>,
-    login: &Login,
-    template: &Template,
-) -> Option<Notice> {
-    let only = template.constant().map(str::to_owned);
-    let timeout = login.connect_timeout();
-    let task = tokio::task::spawn_blocking(move || {
-        let metadata = producer.inner().client().fetch_metadata(only.as_deref(), timeout).ok()?;
-        Some(Vec::from_iter(metadata.topics().iter().map(|topic| topic.name().to_owned())))
-    });
-    let mut topics = task.await.ok()??;
-    // By convention, the topics of Kafka and of its tools begin with an underscore.
-    topics.retain(|name| name.starts_with(template.literal_prefix()) && !name.starts_with('_'));
-    topics.sort();
-    topics.truncate(MAX_TOPICS);
-    let policies = fetch_settings(login, &topics, POLICY).await?.into_iter();
-    let compacted = policies.filter(|(_, policy)| policy.contains("compact"));
-    let names = Vec::from_iter(compacted.map(|(topic, _)| topic).take(5)).join(", ");
-    (!names.is_empty()).then(|| {
-        codes::KAFKA_COMPACTED
-            .notice(format!(
-                "Kafka: a compacted topic ({names}) can keep an old event after a delayed request"
-            ))
-            .with_remedy(
-                "if the sink writes to one, set `transactions`, or at least `pipelining = false`",
-            )
-    })
 }
 
 /// Fetches the topic's `max.message.bytes`, if the broker reports it.
@@ -188,47 +158,63 @@ pub(crate) async fn check_not_compacted(login: &Login, topic: &str) -> Result<()
 
 /// Fetches a topic's setting as text, if the broker reports it.
 async fn fetch_topic_setting(login: &Login, topic: &str, name: &str) -> Option<String> {
-    fetch_settings(login, &[topic.to_owned()], name).await?.pop().map(|(_, value)| value)
+    fetch_settings(login, None, &[topic], name).await.ok()?.remove(topic)
 }
 
-/// Fetches one setting of several topics. Returns each topic for which the broker reports it, with
-/// the value.
-async fn fetch_settings(
+/// Fetches one setting of several topics. A topic is left out if the login may not read its
+/// settings, or the brokers do not report this one.
+///
+/// # Errors
+/// `Transient` if the brokers do not answer.
+pub(crate) async fn fetch_settings(
     login: &Login,
-    topics: &[String],
+    broker: Option<i32>,
+    topics: &[&str],
     name: &str,
-) -> Option<Vec<(String, String)>> {
+) -> Result<HashMap<String, String>> {
+    let mut found = HashMap::new();
     // rdkafka's admin client never asks for a token, so it would only wait for its timeout.
-    if login.tokens.is_some() || topics.is_empty() {
-        return None;
+    if login.tokens.is_some() {
+        return Ok(found);
     }
-    let config = login.admin_config();
-    let task = tokio::task::spawn_blocking(move || {
-        AdminClient::<DefaultClientContext>::from_config(&config)
-    });
-    let admin = task.await.ok()?.ok()?;
-    let options = AdminOptions::new().request_timeout(Some(login.connect_timeout()));
-    let asked = Vec::from_iter(topics.iter().map(|topic| ResourceSpecifier::Topic(topic)));
-    let answer = admin.describe_configs(&asked, &options).await;
-    // Dropping the admin client blocks until its thread has ended.
-    tokio::task::spawn_blocking(move || drop(admin));
-    let found = answer.ok()?.into_iter().flatten().filter_map(|resource| {
-        let OwnedResourceSpecifier::Topic(topic) = &resource.specifier else { return None };
-        Some((topic.clone(), resource.get(name)?.value.clone()?))
-    });
-    Some(found.collect())
+    for topics in topics.chunks(MAX_TOPICS) {
+        let config = login.admin_config();
+        let create = move || AdminClient::<DefaultClientContext>::from_config(&config);
+        let admin = run_blocking(move || create().map_err(|error| create_error(&error))).await?;
+        let options = AdminOptions::new().request_timeout(Some(login.connect_timeout()));
+        // Otherwise the client waits for a controller, which not every product names.
+        let options = options.broker_id(broker);
+        let asked = Vec::from_iter(topics.iter().map(|topic| ResourceSpecifier::Topic(topic)));
+        let answer = admin.describe_configs(&asked, &options).await;
+        // Dropping the admin client blocks until its thread has ended.
+        tokio::task::spawn_blocking(move || drop(admin));
+        let resources = match answer {
+            Err(KafkaError::AdminOp(code)) if is_unanswered(code) => {
+                return Err(Error::transient(format!(
+                    "the brokers did not report the topic's {name}"
+                ))
+                .with_source(code));
+            }
+            answer => answer.unwrap_or_default(),
+        };
+        found.extend(resources.into_iter().flatten().filter_map(|resource| {
+            let OwnedResourceSpecifier::Topic(topic) = &resource.specifier else { return None };
+            Some((topic.clone(), resource.get(name)?.value.clone()?))
+        }));
+    }
+    Ok(found)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_topic_that_one_broker_can_lose_is_reported() {
-        assert!(advise_on_replicas(1, None).is_some_and(|text| text.contains("one replica")));
-        assert!(advise_on_replicas(3, Some("1")).is_some_and(|text| text.contains(MIN_IN_SYNC)));
-        for (replicas, min_in_sync) in [(3, Some("2")), (3, None), (2, Some("1"))] {
-            assert_eq!(advise_on_replicas(replicas, min_in_sync), None);
-        }
-    }
+/// Returns whether a request failed for a passing reason, and not because it was refused.
+fn is_unanswered(code: Code) -> bool {
+    matches!(
+        code,
+        Code::OperationTimedOut
+            | Code::TimedOutQueue
+            | Code::RequestTimedOut
+            | Code::BrokerTransportFailure
+            | Code::AllBrokersDown
+            | Code::BrokerDestroy
+            | Code::DestroyBroker
+    )
 }

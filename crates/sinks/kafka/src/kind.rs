@@ -1,22 +1,23 @@
 //! What a route, the doctor and the probe need to know about this sink.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_adapter::{
-    AddressForm, Checklist, CodeGroups, Declare, Outcome, Preview, ScratchSettings, SharedParts,
+    AddressForm, Checklist, CodeGroups, Declare, Preview, ScratchSettings, SharedParts,
     SinkAdapter, SinkProfile, keep_names, skip_varying_destination,
 };
-use postrider_core::{Error, Record, Result, Sink, Step, Topic};
-use postrider_settings::{Section, Settings, SinkContext, SinkSettings};
+use postrider_core::{Error, Notice, Record, Result, Sink, Topic};
+use postrider_settings::{Section, Settings, SinkContext};
 use rdkafka::message::Headers;
 use tokio::time::Instant;
 
 use crate::codes;
-use crate::config::KafkaConfig;
+use crate::config::{KafkaConfig, Transactions};
 use crate::create::create_topics;
-use crate::encode::{TopicErrors, render_topics};
+use crate::encode::{TopicErrors, find_topic_name_problem, render_topics};
 use crate::login::parse_host;
 use crate::sink::Kafka;
 
@@ -45,20 +46,18 @@ impl SinkAdapter for KafkaKind {
         SinkProfile { respell, has_token_in_login: true, list_defaults: keep_names, ..profile }
     }
 
-    fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {
-        add_route(KafkaConfig::read(section), section.route()).build(context)
+    fn build(&self, section: &Section, _: SinkContext) -> Result<Arc<dyn Sink>> {
+        Ok(Arc::new(Kafka::for_route(&KafkaConfig::read(section), section.route(), |_| ())?))
     }
 
-    /// Sinks with `transactions` share nothing: such a producer serves one partition of one outbox.
+    /// Sinks with a name in `transactions` share nothing, because each checks its own ids.
     fn list_unshared_keys(&self, section: &Section) -> Option<&'static [&'static str]> {
-        KafkaConfig::read(section)
-            .transactions
-            .is_none()
-            .then_some(&["topic", "source", "headers", "body"])
+        let is_named = KafkaConfig::read(section).transactions.name().is_some();
+        (!is_named).then_some(&["topic", "source", "headers", "body"])
     }
 
-    /// Shares the login and the main producer. The producer that resends refused events one by one
-    /// is not shared, so that one member's refused events delay no other member of the fleet.
+    /// Shares the login and the main producer. A transactional producer serves one partition of one
+    /// outbox.
     fn build_shared(
         &self,
         section: &Section,
@@ -66,7 +65,8 @@ impl SinkAdapter for KafkaKind {
         parts: &mut SharedParts,
     ) -> Result<Arc<dyn Sink>> {
         let config = KafkaConfig::read(section);
-        let mut sink = Kafka::with_login(&config, |login| parts.share("login", login))?;
+        let share_login = |login: &mut _| parts.share("login", login);
+        let mut sink = Kafka::for_route(&config, section.route(), share_login)?;
         parts.share("producer", &mut sink.main);
         #[cfg(feature = "schema-registry")]
         if let Some(registry) = &mut sink.registry {
@@ -98,15 +98,14 @@ impl SinkAdapter for KafkaKind {
 
     async fn create_missing(&self, section: &Section, topics: &[Topic]) -> Result<Vec<String>> {
         let config = KafkaConfig::read(section).create_topics(false);
-        let fill = |topic: &Topic| config.topic.replace("{topic}", topic.as_str());
-        let mut names = std::collections::BTreeSet::from_iter(topics.iter().map(fill));
+        let mut names = fill_names(&config, topics);
         names.extend(topics.is_empty().then(|| config.topic.clone()));
         if names.iter().any(|name| name.contains('{')) {
             return Err(Error::permanent("the topic's name depends on the event").with_remedy(
                 "name the events' topics with --topic; other placeholders cannot be filled in",
             ));
         }
-        names.extend(config.transactions.as_ref().map(|_| config.transactions_topic.clone()));
+        names.extend(config.transactions.name().map(|_| config.transactions_topic.clone()));
         create_topics(&Kafka::new(&config)?, names).await
     }
 
@@ -121,16 +120,31 @@ impl SinkAdapter for KafkaKind {
     }
 
     fn describe_dropping(&self, section: &Section) -> Option<String> {
-        let text = "with transactions, the sink drops events that are among its latest";
-        KafkaConfig::read(section).transactions.map(|_| text.to_owned())
+        let text = "with named transactions, the sink drops events that are among its latest";
+        KafkaConfig::read(section).transactions.name().map(|_| text.to_owned())
     }
 
     async fn examine(&self, section: &Section, checklist: &mut Checklist, _: Duration) -> bool {
-        if let Some(reason) = skip_varying_destination(checklist, &KafkaConfig::read(section).topic)
-        {
-            checklist.finish(Step::Advice, &Outcome::Skipped(reason.to_owned()));
+        let config = KafkaConfig::read(section);
+        skip_varying_destination(checklist, &config.topic);
+        if config.transactions == Transactions::Off {
+            checklist.skip(codes::KAFKA_TRANSACTIONS, "transactions = false");
+        }
+        if config.login.has_token() {
+            let reason = "a login with a token cannot read a topic's settings";
+            checklist.skip(codes::KAFKA_MIN_IN_SYNC, reason);
         }
         true
+    }
+
+    async fn examine_topics(&self, section: &Section, topics: &[Topic]) -> Result<Vec<Notice>> {
+        let config = KafkaConfig::read(section).create_topics(false);
+        let names = fill_names(&config, topics);
+        let names = names.iter().filter(|name| find_topic_name_problem(name).is_none());
+        let names = Vec::from_iter(names.map(String::as_str));
+        let sink = Kafka::new(&config)?;
+        let found = sink.examine_topics(&sink.ensure_producer().await?, &names).await?;
+        Ok(found.into_iter().filter_map(|topic| topic.ok()?.risk).collect())
     }
 
     fn list_destinations(&self, section: &Section) -> Vec<String> {
@@ -138,11 +152,9 @@ impl SinkAdapter for KafkaKind {
     }
 
     fn plan_probe_to(&self, _: &str, to: &str) -> Result<ScratchSettings> {
-        // A probe with the relay's transactional id would fence the relay.
         // The test events fit no schema, so the probe leaves the registry out.
         let unset = &[
             "create_topics",
-            "transactions",
             "registry_url",
             "registry_user",
             "registry_password",
@@ -154,33 +166,21 @@ impl SinkAdapter for KafkaKind {
             "registry_record",
             "registry_register",
         ];
-        Ok(ScratchSettings::new(&[("topic", to)], unset).remaining_in("kafka", to))
+        // With a name in `transactions`, a probe would fence the relay, and the login may have no
+        // right to other ids.
+        let set = [("topic", to), ("transactions", "false")];
+        Ok(ScratchSettings::new(&set, unset).remaining_in("kafka", to))
     }
 }
 
-/// Appends the route's name to `transactions`, so that each route has its own transactional ids and
-/// its own list of committed events. Kafka's ACLs on the prefix of the ids still apply.
-fn add_route(mut config: KafkaConfig, route: Option<&str>) -> KafkaConfig {
-    if let (Some(name), Some(route)) = (&mut config.transactions, route) {
-        *name = format!("{name}/{route}");
-    }
-    config
+/// Returns the Kafka topics for events of these topics. Other placeholders stay in the names.
+fn fill_names(config: &KafkaConfig, topics: &[Topic]) -> BTreeSet<String> {
+    topics.iter().map(|topic| config.topic.replace("{topic}", topic.as_str())).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_a_named_route_changes_the_name_of_transactions() {
-        let plain = KafkaConfig::new("127.0.0.1:1");
-        for (route, scope) in [(None, "shop {topic}"), (Some("eu"), "shop/eu {topic}")] {
-            let config = KafkaConfig { transactions: Some("shop".into()), ..plain.clone() };
-            let sink = Kafka::new(&add_route(config, route)).expect("valid");
-            assert_eq!(sink.transactions.as_ref().expect("on").scope, scope);
-            assert_eq!(add_route(plain.clone(), route).transactions, None);
-        }
-    }
 
     #[test]
     fn nothing_is_created_by_default() {

@@ -1,7 +1,7 @@
 //! A sink that publishes events to Apache Kafka, or a broker that speaks its protocol.
 //!
-//! Invariant: an event counts as confirmed only once every in-sync replica has it. A key has at
-//! most one event, one transaction, or one pipelined sequence of events (`run.rs`) in flight.
+//! Invariant: an event counts as confirmed only once every in-sync replica has it. Unless
+//! transactions are turned off, no request of an earlier producer lands behind a newer event.
 
 mod bearer;
 mod build;
@@ -14,26 +14,28 @@ mod connect;
 mod create;
 mod encode;
 mod error;
-mod gapless;
+mod fence;
 mod inspect;
 #[cfg(feature = "kind")]
 pub mod kind;
 mod login;
 mod missing;
+mod notes;
 mod overrides;
 mod publish;
 #[cfg(feature = "schema-registry")]
 mod registry;
 mod registry_config;
 mod reports;
-mod results;
-mod run;
+mod session;
 mod sink;
 mod steps;
+mod topics;
 mod transact;
 mod wait;
+mod waves;
 
-pub use config::{KafkaConfig, RecordTime, Sasl};
+pub use config::{KafkaConfig, RecordTime, Sasl, Transactions};
 pub use postrider_core::Unroutable;
 pub use postrider_encoding::{Encoding, MessageConfig, Names};
 pub use postrider_transport::{AuthConfig, AuthMethod, TlsConfig};

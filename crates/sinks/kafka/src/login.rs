@@ -17,7 +17,7 @@ use rdkafka::ClientConfig;
 use rdkafka::config::RDKafkaLogLevel;
 
 use crate::bearer::TokenKeeper;
-use crate::config::{KafkaConfig, RecordTime, Sasl};
+use crate::config::{KafkaConfig, Sasl, Transactions};
 use crate::overrides::{self, RETRY_BACKOFF_MS};
 
 /// The client's own limit for a record, in bytes. It is above the largest payload as base64 with
@@ -28,24 +28,11 @@ const MAX_RECORD_BYTES: usize = 32 << 20;
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
 /// The size of the client's queue in KiB: twice what a relay has in flight by default.
 const QUEUE_KIB: usize = 64 << 10;
-/// The client's default of `batch.size`.
-const BATCH_BYTES: usize = 1_000_000;
-/// Settings that keep the client from giving up on a record. Both names of `retries` are set, so
-/// that no override of the user remains.
-const UNTIL_ANSWERED: [(&str, &str); 3] =
-    [("message.timeout.ms", "0"), ("retries", MAX_INT), ("message.send.max.retries", MAX_INT)];
-const MAX_INT: &str = "2147483647";
-/// The settings of the producer that sends many events of one key together. It has one request in
-/// flight, because a request behind one that must be retried would make the client renumber its
-/// records.
-const GAPLESS: [(&str, &str); 3] = [
-    ("enable.gapless.guarantee", "true"),
-    ("max.in.flight", "1"),
-    ("max.in.flight.requests.per.connection", "1"),
-];
 /// The transaction timeout is twice the sink's `timeout` (for the events and for the commit) plus
 /// this margin, in milliseconds. The margin is twice the default sending time of a call.
 const TRANSACTION_BEYOND_MS: u64 = 20_000;
+/// The client takes a millisecond anyway to add a partition to a transaction.
+const TRANSACTION_LINGER_MS: &str = "1";
 /// The longest transaction timeout that brokers permit by default (`transaction.max.timeout.ms`).
 const MAX_TRANSACTION_MS: u64 = 900_000;
 /// The first and the longest backoff for reconnecting to a broker, in milliseconds.
@@ -141,6 +128,11 @@ impl Login {
         self.config.connect_timeout
     }
 
+    /// Returns the time allowed for a confirmation.
+    pub(crate) fn timeout(&self) -> Duration {
+        self.config.timeout
+    }
+
     /// Returns `message.max.bytes`, if the user has set it in `librdkafka`.
     pub(crate) fn find_record_limit(&self) -> Option<usize> {
         self.config.librdkafka.get("message.max.bytes")?.expose().parse().ok()
@@ -228,7 +220,7 @@ impl Login {
 
     /// Returns the settings of a transactional producer. Brokers accept only one producer per id.
     pub(crate) fn transactional_config(&self, id: &str) -> ClientConfig {
-        let mut client = self.producer_config(BatchMode::Full);
+        let mut client = self.producer_config(TRANSACTION_LINGER_MS);
         let timeout =
             (2 * to_millis(self.config.timeout) + TRANSACTION_BEYOND_MS).min(MAX_TRANSACTION_MS);
         client.set("transactional.id", id);
@@ -236,8 +228,17 @@ impl Login {
         client
     }
 
-    /// Returns the settings of a producer that batches its records in this way.
-    pub(crate) fn producer_config(&self, batches: BatchMode) -> ClientConfig {
+    /// Returns the settings of the sink's main producer.
+    pub(crate) fn main_config(&self) -> ClientConfig {
+        let mut client = self.producer_config("0");
+        if self.config.transactions != Transactions::Off {
+            // This client then only checks topics, and needs no producer id.
+            client.set("enable.idempotence", "false");
+        }
+        client
+    }
+
+    fn producer_config(&self, linger_ms: &str) -> ClientConfig {
         let config = &self.config;
         let mut client = self.client_config();
         let timeout = to_millis(config.timeout).to_string();
@@ -248,9 +249,7 @@ impl Login {
             ("partitioner", "murmur2_random"),
             ("message.timeout.ms", timeout.as_str()),
             ("request.timeout.ms", timeout.as_str()),
-            // A gapless producer gets many events of a key at once. It lingers for about the time
-            // that it takes to enqueue them.
-            ("linger.ms", if matches!(batches, BatchMode::Gapless { .. }) { "1" } else { "0" }),
+            ("linger.ms", linger_ms),
             ("retry.backoff.ms", &RETRY_BACKOFF_MS.to_string()),
             ("message.max.bytes", &MAX_RECORD_BYTES.to_string()),
             ("queue.buffering.max.kbytes", &QUEUE_KIB.to_string()),
@@ -259,47 +258,8 @@ impl Login {
             client.set(name, value);
         }
         overrides::apply(&self.load_credentials().0.librdkafka, &mut client);
-        let own: &[_] = match batches {
-            BatchMode::Full => return client,
-            BatchMode::Single => &[("batch.num.messages", "1")],
-            BatchMode::Gapless { bytes } => {
-                client.set("batch.size", bytes.to_string());
-                &GAPLESS
-            }
-        };
-        for (name, value) in own.iter().chain(&UNTIL_ANSWERED) {
-            client.set(*name, *value);
-        }
         client
     }
-
-    /// Returns the client's `batch.size`.
-    pub(crate) fn batch_bytes(&self) -> usize {
-        let own = self.config.librdkafka.get("batch.size");
-        own.and_then(|bytes| bytes.expose().trim().parse().ok()).unwrap_or(BATCH_BYTES)
-    }
-
-    /// Returns whether the settings allow several events of a key to be in flight together.
-    /// `record_time = "appended"` rules that out, because brokers expire a producer's state by its
-    /// records' timestamps. So does Event Hubs, because it is unknown how it checks sequence
-    /// numbers.
-    pub(crate) fn allows_runs(&self) -> bool {
-        self.config.pipelining
-            && self.config.record_time == RecordTime::Sent
-            && !self.config.brokers.to_ascii_lowercase().contains(".servicebus.")
-    }
-}
-
-/// Which events a producer sends in one request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum BatchMode {
-    /// As many events as are queued. This is the main producer.
-    Full,
-    /// One event in each request, to find the event for which a batch was refused.
-    Single,
-    /// Many consecutive events of a key (`run.rs`), in batches of up to `bytes`. The producer stops
-    /// at the first record that the broker refuses.
-    Gapless { bytes: usize },
 }
 
 /// Gives the client the path of a PEM file, or its cleaned text if OpenSSL could not read the file
@@ -338,30 +298,6 @@ pub(crate) fn parse_host(broker: &str) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn runs_are_sent_only_where_their_order_is_proved() {
-        let has_runs = |config| Login::new(&config).expect("valid").allows_runs();
-        let local = || KafkaConfig::new("127.0.0.1:1");
-        assert!(has_runs(local()));
-        assert!(!has_runs(local().pipelining(false)));
-        assert!(!has_runs(local().record_time(RecordTime::Appended)));
-        assert!(!has_runs(KafkaConfig::new("shop.ServiceBus.invalid:9093")));
-    }
-
-    #[test]
-    fn no_override_lets_the_gapless_producer_drop_a_record() {
-        let mut config = KafkaConfig::new("127.0.0.1:1");
-        for name in ["retries", "max.in.flight"] {
-            config.librdkafka.insert(name.into(), Secret::new("3"));
-        }
-        let mode = BatchMode::Gapless { bytes: 1_000 };
-        let client = Login::new(&config).expect("valid").producer_config(mode);
-        let native = client.create_native_config().expect("valid");
-        for (name, value) in GAPLESS.into_iter().chain(UNTIL_ANSWERED) {
-            assert_eq!(native.get(name).expect("known").trim_end_matches('\0'), value);
-        }
-    }
 
     fn login(config: &KafkaConfig) -> Login {
         Login::new(config).expect("valid")
@@ -445,7 +381,7 @@ mod tests {
         config.librdkafka.insert("compression.type".into(), Secret::new("zstd"));
         config.librdkafka.insert("linger.ms".into(), Secret::new("20"));
         let login = login(&config);
-        let producer = login.producer_config(BatchMode::Full);
+        let producer = login.transactional_config("orders");
         for (name, value) in [
             ("enable.idempotence", "true"),
             ("acks", "all"),
@@ -458,8 +394,8 @@ mod tests {
         ] {
             assert_eq!(producer.get(name), Some(value), "{name}");
         }
-        assert_eq!(producer.get("batch.num.messages"), None);
-        assert_eq!(login.producer_config(BatchMode::Single).get("batch.num.messages"), Some("1"));
+        let unfenced = Login::new(&config.transactions(false)).expect("valid").main_config();
+        assert_eq!(unfenced.get("enable.idempotence"), Some("true"));
         producer.create_native_config().expect("names and values that the library has");
     }
 
@@ -475,6 +411,6 @@ mod tests {
         };
         let login = Login::new(&config).expect("valid");
         std::fs::write(file.path(), "new").expect("written");
-        assert_eq!(login.producer_config(BatchMode::Full).get("sasl.password"), Some("new"));
+        assert_eq!(login.main_config().get("sasl.password"), Some("new"));
     }
 }

@@ -2,70 +2,62 @@
 //!
 //! Invariant: a call returns one outcome for each record, in the records' order.
 
+use std::sync::Arc;
+
 use async_trait::async_trait;
-use futures_util::future::join_all;
-use postrider_core::{Capabilities, Chain, Error, Level, Notice, Outcome, Publish, Result, Sink};
+use postrider_core::{Capabilities, Chain, Error, Notice, Outcome, Publish, Result, Sink};
 use postrider_transport::outcomes::fail_call;
 use tokio::time::Instant;
 
 use crate::call::Call;
-use crate::codes;
-use crate::connect::Producer;
-use crate::encode::{RenderedTopic, render_topics};
-use crate::error::start_error;
+use crate::connect::{Producer, run_blocking};
+use crate::encode::{RenderedTopic, TopicErrors, check_topic, list_topics, render_topics};
+use crate::error::{start_error, throttle_error};
 use crate::inspect;
-use crate::login::BatchMode;
-use crate::run::OpenRuns;
-use crate::sink::Kafka;
+use crate::sink::{Kafka, estimate_bytes};
+use crate::waves::Waves;
 
-/// The most events in one `publish` call: enough to hide a round trip and the linger at full rate.
+/// The most events in one `publish` call without transactions: enough to hide a round trip at full
+/// rate.
 const BATCH_RECORDS: usize = 1_024;
-/// The most events in one transaction. One refused event aborts them all.
-const TRANSACTION_RECORDS: usize = 512;
+/// The same with transactions. A partition has only one call at a time, and each call also waits
+/// for its commit.
+const TRANSACTION_RECORDS: usize = 8_192;
 /// The most bytes in one `publish` call: a few batches of the client's default size.
 const BATCH_BYTES: usize = 4 << 20;
 /// How many `publish` calls one partition may have in flight without transactions.
 const IN_FLIGHT: usize = 4;
 
 impl Kafka {
-    async fn examine_brokers(&self) -> Result<Vec<Notice>> {
-        let producer = self.ensure_producer(BatchMode::Full).await?;
-        if let Some(transactions) = &self.transactions {
-            let name = &transactions.topic;
-            let found =
-                inspect::fetch_topic_status(&producer, &self.login, Some(name.as_str())).await?;
-            if let Some(error) = self.topic_error(&producer, name, &found) {
-                return Err(start_error(&error));
-            }
-            inspect::check_not_compacted(&self.login, name).await?;
+    /// Returns the transactions topic, if this sink writes to it.
+    fn find_notes_topic(&self) -> Option<&str> {
+        Some(&self.fence.as_ref()?.notes.as_ref()?.topic)
+    }
+
+    /// Returns the errors of those topics of a call that take no events now.
+    ///
+    /// # Errors
+    /// If no broker answers, or the transactions topic takes no records.
+    async fn check_call(
+        &self,
+        producer: &Arc<Producer>,
+        topics: &[RenderedTopic],
+    ) -> Result<TopicErrors> {
+        let notes = self.find_notes_topic();
+        let names = list_topics(topics).into_iter().map(|name| &**name).chain(notes);
+        let errors = self.check_topics(producer, names.collect()).await?;
+        match notes.and_then(|notes| errors.get(notes)) {
+            Some(error) if error.is_unsafe_destination() => Err(error.clone()),
+            Some(error) => Err(throttle_error(error)),
+            None => Ok(errors),
         }
-        let topic = self.topic.constant();
-        let found = inspect::fetch_topic_status(&producer, &self.login, topic).await?;
-        if let Some(error) = self.topic_error(&producer, topic.unwrap_or_default(), &found) {
-            return Err(start_error(&error));
-        }
-        #[cfg(feature = "schema-registry")]
-        if let Some(registry) = &self.registry {
-            registry.check().await.map_err(|error| start_error(&error))?;
-        }
-        let mut notices = Vec::new();
-        if self.transactions.is_none() && self.login.allows_runs() && !producer.is_apache_kafka() {
-            notices.push(codes::KAFKA_PIPELINING.notice(
-                "Kafka: by their cluster id the brokers are not Apache Kafka, so a busy key sends \
-                 one event at a time",
-            ));
-        }
-        if let Some(topic) = topic {
-            notices.extend(inspect::examine_replicas(&producer, &self.login, topic).await);
-        }
-        Ok(notices)
     }
 }
 
 #[async_trait]
 impl Sink for Kafka {
     fn capabilities(&self) -> Capabilities {
-        let has_transactions = self.transactions.is_some();
+        let has_transactions = self.fence.is_some();
         Capabilities {
             // Each topic has its own size limit.
             max_event_bytes: None,
@@ -84,80 +76,80 @@ impl Sink for Kafka {
             return Vec::new();
         }
         let until = Instant::now() + batch.sending_time();
-        let producer = match self.ensure_producer(BatchMode::Full).await {
+        let main = match self.ensure_producer().await {
             Ok(producer) => producer,
             Err(error) => return fail_call(records, &error),
         };
         let mut topics = render_topics(&self.topic, records, &self.notes_topic);
-        let topic_errors = match self.check_all_topics(&producer, &topics).await {
+        let topic_errors = match self.check_call(&main, &topics).await {
             Ok(topic_errors) => topic_errors,
             Err(error) => return fail_call(records, &error),
         };
         // A slow schema registry gets half of the time, so that the other events are still sent.
         let encoding_until = Instant::now() + batch.sending_time() / 2;
         let encoded = self.encode_all(records, &mut topics, &topic_errors, encoding_until).await;
-        if let Some(transactions) = &self.transactions {
-            let events = records.iter().zip(&topics).zip(&encoded);
-            let events = events.map(|((record, topic), encoded)| {
-                self.prepare_event(record, topic, &topic_errors, encoded.as_ref())
-            });
-            let sent = transactions.publish(batch.partition(), events.collect(), until).await;
-            forget_failed(&producer, &transactions.topic, &topics, &sent);
-            return sent;
+        let events = records.iter().zip(&topics).zip(&encoded);
+        let waves = Waves::new(events.map(|((record, topic), encoded)| {
+            let bytes = encoded.as_ref().map_or(0, |encoded| estimate_bytes(record, encoded));
+            (record.event.key(), check_topic(topic, &topic_errors).map(|topic| (&**topic, bytes)))
+        }));
+        let mut call = Call { sink: self, main, records, encoded: &encoded, waves, until };
+        let sent = match &self.fence {
+            Some(fence) => call.send_in_transactions(fence, batch).await,
+            None => call.send_in_turn().await,
+        };
+        if let (Err(_), Some(notes)) = (&sent, self.find_notes_topic()) {
+            call.main.topics.expire(notes);
         }
-        // Pipelined events that are still in flight when the call returns (`OpenRuns`) are kept in
-        // the partition's state. A caller without such state could not stop them later, so `own`
-        // stops them when the call ends.
-        let own = OpenRuns::default();
-        let open_runs = batch.state().unwrap_or(&own);
-        Call { sink: self, producer, records, topics, encoded, topic_errors, until, open_runs }
-            .send()
-            .await
+        let is_late = || Error::throttled("the call ran out of time before the event was stored");
+        call.waves.finish(&sent.err().unwrap_or_else(is_late))
     }
 
     /// Checks the brokers, and the topic if it is the same for all events. Publishes nothing.
     async fn check(&self) -> Result<()> {
-        for notice in self.examine_brokers().await? {
-            if notice.code.is_some_and(|code| code.level != Level::Note) {
-                tracing::warn!(event = "kafka_weak_setting", code = notice.code_id(), "{notice}");
-            }
-        }
-        Ok(())
+        self.judge(self.examine().await?)
     }
 
-    /// Also looks for compacted topics, which can take too long for each start of a relay.
     async fn examine(&self) -> Result<Vec<Notice>> {
-        let mut notices = self.examine_brokers().await?;
-        if self.transactions.is_none() && self.login.allows_runs() {
-            let producer = self.ensure_producer(BatchMode::Full).await?;
-            notices.extend(inspect::examine_compaction(producer, &self.login, &self.topic).await);
+        let producer = self.ensure_producer().await?;
+        let notes = self.find_notes_topic();
+        let names = Vec::from_iter(notes.into_iter().chain(self.topic.constant()));
+        if names.is_empty() {
+            inspect::fetch_topic_status(&producer, &self.login, None).await?;
         }
-        Ok(notices)
+        let topics = self.examine_topics(&producer, &names).await?;
+        // Even with a missing topic, `init` must learn that the brokers have no transactions.
+        if let Some(fence) = &self.fence {
+            let check = || fence.check(names.first().copied());
+            producer.has_transactions.get_or_try_init(check).await?;
+        }
+        let mut risks = Vec::new();
+        for topic in topics {
+            risks.extend(topic.map_err(|error| start_error(&error))?.risk);
+        }
+        if let Some(notes) = notes {
+            inspect::check_not_compacted(&self.login, notes).await?;
+        }
+        #[cfg(feature = "schema-registry")]
+        if let Some(registry) = &self.registry {
+            registry.check().await.map_err(|error| start_error(&error))?;
+        }
+        Ok(risks)
     }
 
     /// Stops all producers. There is nothing to flush: each event was confirmed on its own.
     async fn close(&self) -> Result<()> {
-        if let Some(transactions) = &self.transactions {
-            transactions.close();
+        if let Some(fence) = &self.fence {
+            fence.close();
         }
         if let Some(tokens) = &self.login.tokens {
             tokens.close();
         }
-        let producers = join_all([self.main.close(), self.single.close()]).await;
-        for producer in producers.into_iter().chain([self.gapless.close()]).flatten() {
-            let ended = tokio::task::spawn_blocking(move || producer.end()).await;
-            ended.map_err(|error| Error::transient("close Kafka").with_source(error))?;
-        }
-        Ok(())
-    }
-}
-
-/// Makes the next call check the topics of failed events, and the transactions topic, again.
-fn forget_failed(producer: &Producer, notes: &str, topics: &[RenderedTopic], outcomes: &[Outcome]) {
-    for (topic, outcome) in topics.iter().zip(outcomes) {
-        if let (Ok(topic), Outcome::Failed(_)) = (topic, outcome) {
-            producer.forget_topic(topic);
-            producer.forget_topic(notes);
-        }
+        let Some(producer) = self.main.close().await else { return Ok(()) };
+        run_blocking(move || {
+            producer.end();
+            Ok(())
+        })
+        .await
     }
 }

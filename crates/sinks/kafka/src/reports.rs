@@ -1,79 +1,70 @@
-//! Carries delivery reports from the client's thread to the task that sent the records.
+//! Collects the delivery reports of records that were sent together.
 //!
-//! Invariant: each record that the client enqueued gets exactly one report. The task is woken only
-//! when it can act: for a failure, for a report that another event waits for, and for the last one.
+//! Invariant: a record whose producer ends without a report counts as failed. The sender is woken
+//! once, when the last record has its report.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use postrider_core::lock;
 use rdkafka::error::RDKafkaErrorCode as Code;
-use tokio::sync::Notify;
+use tokio::sync::oneshot;
 
 /// The result of sending one record: `Ok` if the broker confirmed it.
 pub(crate) type SendResult = Result<(), Code>;
+/// The records that failed, each with the sender's index for it.
+pub(crate) type Failures = Vec<(usize, Code)>;
 
-/// The client's report of whether one record was delivered.
-#[derive(Clone, Copy)]
-pub(crate) struct DeliveryReport {
-    /// The sender's index for the record, as it was passed to `ReportQueue::issue_ticket`.
-    pub(crate) index: usize,
-    pub(crate) result: SendResult,
-    /// The partition that the client chose, if it got as far as choosing one.
-    pub(crate) partition: Option<i32>,
+/// Hands over the failures when the sender and all tickets have dropped it.
+pub(crate) struct Reports {
+    failures: Mutex<Failures>,
+    done: Option<oneshot::Sender<Failures>>,
 }
 
-#[derive(Default)]
-pub(crate) struct ReportQueue {
-    results: Mutex<Vec<DeliveryReport>>,
-    /// How many `Ticket`s are alive: one for each record that still awaits its delivery report.
-    tickets: AtomicUsize,
-    notify: Notify,
-}
+impl Reports {
+    pub(crate) fn new() -> (Arc<Self>, oneshot::Receiver<Failures>) {
+        let (done, failures) = oneshot::channel();
+        (Arc::new(Self { failures: Mutex::default(), done: Some(done) }), failures)
+    }
 
-impl ReportQueue {
-    /// Returns the `Ticket` to enqueue with the record of this index. It brings the record's
-    /// delivery report to this queue.
+    pub(crate) fn has_failures(&self) -> bool {
+        !lock(&self.failures).is_empty()
+    }
+
+    /// Returns the ticket to enqueue with the record of this index.
     pub(crate) fn issue_ticket(self: &Arc<Self>, index: usize) -> Ticket {
-        self.tickets.fetch_add(1, Ordering::AcqRel);
-        let report =
-            Some(DeliveryReport { index, result: Err(Code::PurgeInflight), partition: None });
-        Ticket { reports: Arc::clone(self), is_urgent: false, report }
-    }
-
-    /// Waits until there may be reports to act on. Cancelling the wait loses nothing.
-    pub(crate) async fn wait(&self) {
-        self.notify.notified().await;
-    }
-
-    pub(crate) fn take_all(&self) -> Vec<DeliveryReport> {
-        std::mem::take(&mut self.results.lock().unwrap_or_else(PoisonError::into_inner))
+        Ticket { reports: Arc::clone(self), index, result: Err(Code::PurgeInflight) }
     }
 }
 
-/// Travels through the client with a record. Dropping it adds the record's report to the queue.
+impl Drop for Reports {
+    fn drop(&mut self) {
+        if let Some(done) = self.done.take() {
+            // The sender may have stopped waiting.
+            let _ = done.send(std::mem::take(&mut lock(&self.failures)));
+        }
+    }
+}
+
+/// Travels through the client with a record. Dropping it reports the record's result.
 pub(crate) struct Ticket {
-    reports: Arc<ReportQueue>,
-    /// Whether another event waits for this one's confirmation.
-    pub(crate) is_urgent: bool,
-    /// The report, which is a failure until the client fills it in. `None` if the client did not
-    /// enqueue the record.
-    pub(crate) report: Option<DeliveryReport>,
+    reports: Arc<Reports>,
+    index: usize,
+    /// A failure, until the client fills it in.
+    pub(crate) result: SendResult,
+}
+
+impl Ticket {
+    /// Drops the ticket of a record that was not enqueued, without a report. Returns `why`.
+    pub(crate) fn cancel(mut self, why: Code) -> Code {
+        self.result = Ok(());
+        why
+    }
 }
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        let ReportQueue { results, tickets, notify } = &*self.reports;
-        let was_last = || tickets.fetch_sub(1, Ordering::AcqRel) == 1;
-        let Some(report) = self.report else {
-            // Waking without a report would make the sender spin while the client's queue is full.
-            if was_last() && !results.lock().unwrap_or_else(PoisonError::into_inner).is_empty() {
-                notify.notify_one();
-            }
-            return;
-        };
-        results.lock().unwrap_or_else(PoisonError::into_inner).push(report);
-        if was_last() || self.is_urgent || report.result.is_err() {
-            notify.notify_one();
+        if let Err(code) = self.result {
+            lock(&self.reports.failures).push((self.index, code));
         }
     }
 }
@@ -81,25 +72,18 @@ impl Drop for Ticket {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use futures_util::FutureExt;
 
     #[test]
-    fn the_sender_is_woken_only_when_it_can_act() {
-        let reports = Arc::new(ReportQueue::default());
-        let wakes = |mut ticket: Ticket, result: Option<SendResult>| {
-            ticket.report =
-                ticket.report.zip(result).map(|(own, result)| DeliveryReport { result, ..own });
-            drop(ticket);
-            reports.wait().now_or_never().is_some()
-        };
-        assert!(!wakes(reports.issue_ticket(0), None));
-        let [quiet, mut urgent, failed, last] = [0, 1, 2, 3].map(|at| reports.issue_ticket(at));
-        urgent.is_urgent = true;
-        assert!(!wakes(quiet, Some(Ok(()))));
-        assert!(wakes(urgent, Some(Ok(()))));
-        assert!(wakes(failed, Some(Err(Code::InvalidRecord))));
-        assert!(wakes(last, None), "nothing else would announce the quiet result");
-        let results = Vec::from_iter(reports.take_all().iter().map(|it| (it.index, it.result)));
-        assert_eq!(results, [(0, Ok(())), (1, Ok(())), (2, Err(Code::InvalidRecord))]);
+    fn the_failures_come_with_the_last_report_and_include_a_lost_one() {
+        let (reports, mut failures) = Reports::new();
+        let [mut stored, mut refused, lost] = [0, 1, 2].map(|index| reports.issue_ticket(index));
+        (stored.result, refused.result) = (Ok(()), Err(Code::InvalidRecord));
+        drop((reports, stored, refused));
+        assert!(failures.try_recv().is_err());
+        drop(lost);
+        assert_eq!(
+            failures.try_recv(),
+            Ok(vec![(1, Code::InvalidRecord), (2, Code::PurgeInflight)])
+        );
     }
 }

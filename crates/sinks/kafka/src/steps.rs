@@ -1,8 +1,10 @@
 //! Runs init, begin, commit and abort for a transactional producer, and converts their failures.
+//! Every step blocks.
 //!
-//! Invariant: after a step has failed, the producer is not used again.
+//! Invariant: a failure of a step is no event's fault, so its error never parks an event.
 
-use std::time::Duration;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use postrider_core::{Error, Result};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
@@ -10,83 +12,139 @@ use rdkafka::producer::Producer as _;
 
 use crate::codes;
 use crate::connect::Producer;
-use crate::error::add_evidence;
+use crate::error::{add_evidence, delivery_error};
+use crate::fence::ID_PREFIX;
+
+/// How long an abort may take. If it fails, the next producer with the id aborts the transaction.
+pub(crate) const ABORT_TIME: Duration = Duration::from_secs(2);
+/// How often, and for how long, a commit looks whether the client has freed the reported records.
+const FREED_POLL: (Duration, Duration) = (Duration::from_micros(50), Duration::from_millis(100));
+/// The remedy that needs no change at the brokers.
+const WITHOUT: &str = "or set transactions = false on the sink, with which a delayed event can \
+    arrive after newer events of its key";
 
 /// Ends the transaction that an earlier producer with this id left open, and fences that producer.
-pub(crate) fn init(producer: &Producer, timeout: Duration) -> Result<()> {
-    producer.inner().init_transactions(timeout).map_err(|error| transaction_error(&error, producer))
+pub(crate) fn init(producer: &Producer, timeout: Duration) -> Result<(), Code> {
+    let result = producer.inner().init_transactions(timeout);
+    result.map_err(|error| producer.fatal_code().unwrap_or_else(|| to_code(&error)))
 }
 
 pub(crate) fn begin(producer: &Producer) -> Result<()> {
-    producer.inner().begin_transaction().map_err(|error| transaction_error(&error, producer))
+    let result = producer.inner().begin_transaction();
+    result.map_err(|error| transaction_error(to_code(&error), producer))
 }
 
+/// Commits a transaction whose records all have their reports, and begins the next.
 pub(crate) fn commit(producer: &Producer, timeout: Duration) -> Result<()> {
+    // The client frees a record just after its report. A commit that finds one sleeps for 100 ms.
+    let start = Instant::now();
+    while producer.inner().in_flight_count() > 0 && start.elapsed() < FREED_POLL.1 {
+        sleep(FREED_POLL.0);
+    }
     let result = producer.inner().commit_transaction(timeout);
-    result.map_err(|error| transaction_error(&error, producer))
+    result.map_err(|error| transaction_error(to_code(&error), producer))?;
+    begin(producer)
 }
 
-/// How a transaction has ended.
-#[derive(PartialEq, Eq)]
-pub(crate) enum TransactionEnd {
-    /// The transaction was committed or aborted, and the producer can begin another.
-    Clean,
-    /// The login may not write to one of the transaction's topics. The client then purges all
-    /// records without naming that topic, and the producer can no longer be used.
-    Denied,
+/// Returns why the open transaction has failed, if the client knows.
+pub(crate) fn find_cause(producer: &Producer) -> Option<Code> {
+    // Beginning a transaction inside another always fails, but with the other's error.
+    let cause = producer.inner().begin_transaction().err().map(|error| to_code(&error));
+    cause.filter(|code| *code != Code::State)
 }
 
-/// Aborts a transaction in which a record failed with `code`.
-pub(crate) fn abort(producer: &Producer, code: Code, timeout: Duration) -> Result<TransactionEnd> {
-    match producer.fatal_code() {
-        fatal if is_fenced(code) || fatal.is_some_and(is_fenced) => return Err(fenced_error()),
-        Some(_) => {
-            return Err(Error::transient("the producer had a fatal error and will be replaced"));
-        }
-        None => {}
-    }
-    // Beginning a transaction inside another always fails, but its error shows why the open
-    // transaction has failed.
-    let cause = producer.inner().begin_transaction().err().and_then(|it| it.rdkafka_error_code());
-    match producer.inner().abort_transaction(timeout) {
-        // The brokers refuse to abort a transaction that they did not allow to begin.
-        _ if cause == Some(Code::TopicAuthorizationFailed) => Ok(TransactionEnd::Denied),
-        Ok(()) => Ok(TransactionEnd::Clean),
-        Err(error) => Err(transaction_error(&error, producer)),
-    }
+/// Tries to abort the open transaction, and returns why it had failed.
+pub(crate) fn abort(producer: &Producer) -> Option<Code> {
+    let cause = find_cause(producer);
+    let _ = producer.inner().abort_transaction(ABORT_TIME);
+    cause
 }
 
-/// Returns whether the client dropped a record because its transaction failed.
-pub(crate) fn is_purged(code: Code) -> bool {
-    // `State` means that the client enqueues nothing more, because the transaction has failed.
-    matches!(code, Code::PurgeQueue | Code::PurgeInflight | Code::State)
+fn to_code(error: &KafkaError) -> Code {
+    error.rdkafka_error_code().unwrap_or(Code::Unknown)
 }
 
-pub(crate) fn is_fenced(code: Code) -> bool {
+fn is_fenced(code: Code) -> bool {
     matches!(code, Code::Fenced | Code::ProducerFenced | Code::InvalidProducerEpoch)
 }
 
-pub(crate) fn fenced_error() -> Error {
-    Error::fenced("another relay has taken over this partition")
+/// Returns whether a record failed because of its transaction or its producer, and so says nothing
+/// about its event.
+pub(crate) fn is_transaction_wide(code: Code) -> bool {
+    is_fenced(code)
+        || matches!(
+            code,
+            Code::PurgeQueue
+                | Code::PurgeInflight
+                | Code::State
+                | Code::Fatal
+                | Code::Inconsistent
+                | Code::OutOfOrderSequenceNumber
+                | Code::UnknownProducerId
+                | Code::InvalidProducerIdMapping
+                | Code::InvalidTransactionalState
+                | Code::ConcurrentTransactions
+                | Code::CoordinatorLoadInProgress
+                | Code::CoordinatorNotAvailable
+                | Code::NotCoordinator
+                | Code::TransactionalIdAuthorizationFailed
+        )
 }
 
-/// Converts the failure of a transaction step into an error.
-fn transaction_error(error: &KafkaError, producer: &Producer) -> Error {
-    let codes = [error.rdkafka_error_code(), producer.fatal_code()];
-    if codes.into_iter().flatten().any(is_fenced) {
+/// Converts the failure of `init` with brokers that answer other requests.
+pub(crate) fn init_error(code: Code, id: &str, waited: Duration) -> Error {
+    let refuse = |problem: String, remedy: &str| {
+        let error = Error::unsupported(problem).with_remedy(format!("{remedy}; {WITHOUT}"));
+        error.with_code(codes::KAFKA_TRANSACTIONS)
+    };
+    let error = match code {
+        Code::TransactionalIdAuthorizationFailed | Code::ClusterAuthorizationFailed => refuse(
+            format!("the user may not use the transactional id {id:?}"),
+            &format!(
+                "grant it Write and Describe on the transactional ids that begin with {}",
+                if id.contains(' ') { "the value of `transactions`" } else { ID_PREFIX }
+            ),
+        ),
+        Code::InvalidTransactionTimeout => refuse(
+            "the brokers refuse the timeout of the sink's transactions".to_owned(),
+            "raise their transaction.max.timeout.ms to twice the sink's timeout plus 20 s",
+        ),
+        Code::ConcurrentTransactions => Error::throttled(
+            "the brokers cannot end an earlier transaction: one of its partitions may lack its \
+             leader or in-sync replicas",
+        )
+        .with_code(codes::KAFKA_IN_SYNC),
+        Code::CoordinatorLoadInProgress | Code::NotCoordinator => {
+            Error::throttled("the brokers are changing their coordinator of transactions")
+        }
+        code if is_fenced(code) => fenced_error(),
+        _ => refuse(
+            format!("the brokers have not started transactions within {waited:?} ({code})"),
+            "with fewer than three brokers, set their transaction.state.log.replication.factor and \
+             transaction.state.log.min.isr to 1; otherwise start the brokers that are down, or use \
+             brokers that have transactions",
+        ),
+    };
+    add_evidence(error, code)
+}
+
+fn fenced_error() -> Error {
+    Error::throttled("another producer has taken the sink's transactional id").with_remedy(
+        "if this lasts, stop the relay that sends a copy of this database to the same topics, or \
+         that has the same name in `transactions`",
+    )
+}
+
+/// Converts the code with which a transaction failed into an error.
+pub(crate) fn transaction_error(code: Code, producer: &Producer) -> Error {
+    let (all_down, last_error) = producer.health();
+    if is_fenced(code) || producer.fatal_code().is_some_and(is_fenced) {
         return fenced_error();
     }
-    if codes.contains(&Some(Code::TransactionalIdAuthorizationFailed)) {
-        let remedy =
-            "grant it Write and Describe on all ids that start with the value of `transactions`";
-        let denied = Error::throttled("the user may not use the transactional id");
-        let denied = denied.with_remedy(remedy).with_code(codes::SINK_RIGHTS);
-        return add_evidence(denied, Code::TransactionalIdAuthorizationFailed);
+    if all_down {
+        return delivery_error(Code::MessageTimedOut, "", (all_down, last_error));
     }
-    let (_, last_error) = producer.health();
-    let text = "the transaction's outcome is unknown; the sink checks it before the next \
-         transaction";
-    let unknown =
-        Error::transient(text).with_source(last_error.unwrap_or_else(|| error.to_string()));
-    codes.into_iter().flatten().fold(unknown, add_evidence)
+    let text = "the transaction has failed, and its events may or may not be stored";
+    let error = Error::throttled(text);
+    add_evidence(error.with_source(last_error.unwrap_or_else(|| code.to_string())), code)
 }

@@ -1,12 +1,12 @@
 //! What the doctor finds at Apache Kafka.
 //!
-//! Invariant: only the test of replicas starts brokers; the others share one.
+//! Invariant: only the tests of replicas and of transactions start brokers; the others share one.
 
 use postrider_servers::kafka::protocol::INVALID_RECORD;
 use postrider_servers::kafka::{Kafka, KafkaProxy, Operation, Options, Resource, Tenant};
 
 use super::case::{Case, run_all};
-use super::installation::{SECRET, SQLITE, extract_between};
+use super::installation::{Installation, SECRET, SQLITE, assert_says, extract_between};
 use super::sinks::{check_creating_sink, start};
 
 const MIB: usize = 1 << 20;
@@ -69,6 +69,8 @@ fn refusals_are_named() {
         let installation = start(&sink);
         let admin = broker.admin();
         let grant = |what| admin.grant(&user, what, Resource::Topic, &topic).expect("granted");
+        let ids = Resource::TransactionalId;
+        admin.grant(&user, Operation::Write, ids, "postrider-").expect("granted");
         grant(Operation::Describe);
         grant(Operation::Write);
         installation.expect_saying("net.login", "allow that user to log in");
@@ -78,6 +80,53 @@ fn refusals_are_named() {
         case.follow(9, "kafka.write-right", "Write and Describe", || grant(Operation::Write));
     };
     run_all(&[&check_size, &check_rule, &check_login]);
+}
+
+/// Asserts that `init`, `config plan` and the doctor all refuse, and say these words.
+#[track_caller]
+fn expect_refusal(installation: &Installation, code: &str, words: &[&str]) {
+    installation.home.postrider(&["init"]).expect(1).expect_stderr(words);
+    let plan = installation.home.postrider(&["config", "plan"]).expect(8).out;
+    words.iter().for_each(|words| assert_says(&plan, words));
+    installation.expect_saying(code, words[0]);
+}
+
+#[test]
+#[ignore = "slow, needs: kafka"]
+fn a_single_broker_with_kafkas_defaults_gets_both_remedies() {
+    let settings = "transaction.state.log.replication.factor=3";
+    let cluster = Kafka::launch(&Options { settings, ..Options::default() }).expect("started");
+    let broker = Tenant::join(&cluster);
+    let sink = describe_sink(broker.address, &create_topic(&broker, "orders"));
+    let installation = start(&format!("{sink}\ntransactions = false"));
+    installation.expect_healthy();
+    installation.configure(SQLITE, &sink);
+    let remedies = ["transaction.state.log.replication.factor", "transactions = false"];
+    expect_refusal(&installation, "kafka.transactions", &remedies);
+    installation.home.append(&[("a", "First")]);
+    let once = ["run", "--once", "--timeout", "20s"];
+    installation.home.postrider(&once).expect(5).expect_stderr(&remedies);
+    installation.configure(SQLITE, &format!("{sink}\ntransactions = false"));
+    installation.home.postrider(&["run", "--once"]).expect(0);
+}
+
+#[test]
+#[ignore = "slow, needs: kafka"]
+fn the_topics_in_the_outbox_are_judged_and_created_topics_pass() {
+    let settings = "default.replication.factor=1\nmin.insync.replicas=1";
+    let options = Options { nodes: 3, settings, ..Options::default() };
+    let cluster = Kafka::launch(&options).expect("started");
+    let installation = start(&describe_sink(cluster.address(), "{topic}"));
+    let home = &installation.home;
+    home.postrider(&["init", "--create-destinations", "--topic", "orders"]).expect(0);
+    let event = crate::harness::build_event("a", "orders", ("text/plain", "x".to_owned()));
+    crate::harness::save(&home.path("app.db"), &[event]);
+    installation.expect_clean();
+    cluster.admin().configure_topic("orders", "min.insync.replicas", "1").expect("set");
+    expect_refusal(&installation, "kafka.min-in-sync", &["set min.insync.replicas=2"]);
+    home.postrider(&["run", "--once"]).expect(5).expect_stderr(&["kafka.min-in-sync"]);
+    cluster.admin().configure_topic("orders", "min.insync.replicas", "2").expect("set");
+    home.postrider(&["run", "--once"]).expect(0);
 }
 
 #[test]

@@ -20,10 +20,15 @@ use crate::{
     fail_saying, ids, make_topic, one, publish, read_stored_ids, records_over_keys, sink,
 };
 
-/// Adds a user without rights, and returns the settings with its login at this listener.
+/// The prefix of the transactional ids that the guide names.
+const OWN_IDS: &str = "postrider-";
+
+/// Adds a user with no right but that on `OWN_IDS`, and returns the settings with its login at this
+/// listener.
 fn add_user(broker: &Tenant, mut config: KafkaConfig, listener: SocketAddr) -> KafkaConfig {
     let user = broker.name("app");
     administer(broker, |admin| admin.set_password(&user, PASSWORD));
+    administer(broker, |admin| admin.grant(&user, Write, Resource::TransactionalId, OWN_IDS));
     config.brokers = listener.to_string();
     config.sasl(Sasl::ScramSha512).user(user).password(Secret::new(PASSWORD))
 }
@@ -63,6 +68,7 @@ async fn every_login_gets_in_by_its_password_alone() {
     grant(&broker, Write, Resource::Topic, TOPIC);
     let topic = broker.name(TOPIC);
     administer(&broker, |admin| admin.grant(PLAIN_USER, Write, Resource::Topic, &topic));
+    administer(&broker, |admin| admin.grant(PLAIN_USER, Write, Resource::TransactionalId, OWN_IDS));
     let plain = scram.clone().sasl(Sasl::Plain).user(PLAIN_USER);
     let logins = [plain, scram.clone().sasl(Sasl::ScramSha256), scram.clone()];
     let events = records_over_keys(3, 1);
@@ -110,9 +116,13 @@ async fn certificates_are_verified_on_both_sides() {
 /// A login without any `Write` gets no producer id either, which the client takes as fatal.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_missing_right_is_named_and_events_flow_once_it_is_granted() {
+    tokio::join!(check_missing_right(true), check_missing_right(false));
+}
+
+async fn check_missing_right(has_transactions: bool) {
     let broker = broker().await;
     let listener = broker.logins().expect("Kafka").sasl;
-    let sink = sink(&add_user(&broker, config(&broker), listener));
+    let sink = sink(&add_user(&broker, config(&broker), listener).transactions(has_transactions));
     let assert_denied = async |event| {
         for _ in 0..3 {
             let error = fail(&sink, event).await;
@@ -130,6 +140,29 @@ async fn a_missing_right_is_named_and_events_flow_once_it_is_granted() {
     assert_denied(&events[1]).await;
     grant(&broker, Write, Resource::Topic, TOPIC);
     deliver(&sink, &events[1..]).await;
+    assert_eq!(read_stored_ids(&broker).await, ids(&events));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_login_without_the_transactional_ids_is_given_both_remedies_and_each_works() {
+    let broker = broker().await;
+    let settings = add_user(&broker, config(&broker), broker.logins().expect("Kafka").sasl);
+    grant(&broker, Write, Resource::Topic, TOPIC);
+    let user = broker.name("app");
+    administer(&broker, |admin| admin.revoke(&user, Write, Resource::TransactionalId, OWN_IDS));
+    let (fenced, events) = (sink(&settings), records_over_keys(2, 1));
+    let checked = fenced.check().await.expect_err("no right");
+    let failed = fail(&fenced, &events[0]).await;
+    assert_eq!((checked.kind(), failed.kind()), (ErrorKind::Unsupported, THROTTLED));
+    for error in [checked, failed] {
+        assert_eq!(error.code_id(), Some("kafka.transactions"));
+        let remedy = error.remedy().expect("a remedy");
+        assert!(remedy.contains(OWN_IDS) && remedy.contains("transactions = false"), "{remedy}");
+    }
+    confirm(&sink(&settings.transactions(false)), &events[0]).await;
+    administer(&broker, |admin| admin.grant(&user, Write, Resource::TransactionalId, OWN_IDS));
+    fenced.check().await.expect("granted");
+    confirm(&fenced, &events[1]).await;
     assert_eq!(read_stored_ids(&broker).await, ids(&events));
 }
 

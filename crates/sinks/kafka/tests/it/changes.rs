@@ -149,17 +149,23 @@ async fn a_quota_throttles_events_and_parks_none() {
 /// The man in the middle confirms a record that the broker never gets, as after an unclean
 /// election. So the broker answers the next one with `OUT_OF_ORDER_SEQUENCE_NUMBER`.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gap_in_the_sequence_fails_an_event_and_the_next_attempt_goes_on() {
+async fn after_a_gap_in_the_sequence_a_new_producer_goes_on() {
+    tokio::join!(check_gap(true), check_gap(false));
+}
+
+async fn check_gap(has_transactions: bool) {
     const NO_ERROR: i16 = 0;
     let broker = broker().await;
     let (proxy, proxied) = start_proxy(&broker);
-    let sink = sink(&config(&proxied));
+    let sink = sink(&config(&proxied).transactions(has_transactions));
     let events = records_over_keys(4, 1);
     confirm(&sink, &events[0]).await;
     proxy.plan().refusal = Some(NO_ERROR);
     confirm(&sink, &one("lost", 0)).await;
     proxy.plan().refusal = None;
     let failures = deliver(&sink, &events[1..]).await;
-    assert!(failures.iter().any(|one| one.chain().contains("OutOfOrderSequence")), "{failures:?}");
+    // With transactions, the same call tries a new producer.
+    let has_failed = failures.iter().any(|one| one.chain().contains("OutOfOrderSequence"));
+    assert_eq!(has_failed, !has_transactions, "{failures:?}");
     assert_eq!(read_stored_ids(&broker).await, ids(&events));
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use postrider_conformance::sink::ReceiverFault;
 use postrider_core::{ErrorKind, Outcome, Record, Sink};
+use postrider_servers::fixtures::kafka::Isolation;
 use postrider_servers::wait;
 use postrider_sink_kafka::{KafkaConfig, RecordTime, Unroutable};
 use rdkafka::message::Message;
@@ -18,7 +19,7 @@ use crate::proxy::start_proxy;
 use crate::{
     PATIENCE, SHORT, THROTTLED, TOPIC, are_all_confirmed, assert_in_order, broker, config, confirm,
     deliver, empty_broker, expect_first_failed, fail, ids, make_topic, one, publish, read,
-    read_records, read_stored_ids, records_over_keys, run_blocking, sink, to_delivered,
+    read_records, read_stored_ids, records_over_keys, run_blocking, sink, to_delivered, unfenced,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -68,6 +69,10 @@ async fn a_name_that_no_topic_has_parks() {
 /// The broker's own codes, each until it takes events again.
 #[tokio::test(flavor = "multi_thread")]
 async fn refusals_are_distinguished_and_events_flow_again_afterwards() {
+    tokio::join!(check_refusals(true), check_refusals(false));
+}
+
+async fn check_refusals(has_transactions: bool) {
     let broker = broker().await;
     let (proxy, proxied) = start_proxy(&broker);
     let mut confirmed = Vec::new();
@@ -87,11 +92,15 @@ async fn refusals_are_distinguished_and_events_flow_again_afterwards() {
         // CLUSTER_AUTHORIZATION_FAILED
         (31, ErrorKind::Transient, "IdempotentWrite"),
         // OUT_OF_ORDER_SEQUENCE_NUMBER: the producer gives up for good.
-        (45, ErrorKind::Transient, "had a fatal error"),
+        if has_transactions {
+            (45, THROTTLED, "the transaction has failed")
+        } else {
+            (45, ErrorKind::Transient, "had a fatal error")
+        },
     ] {
         // Only what the client repeats has to run into the timeout.
         let timeout = if part == "in time" { SHORT } else { PATIENCE };
-        let sink = sink(&config(&proxied).timeout(timeout));
+        let sink = sink(&config(&proxied).timeout(timeout).transactions(has_transactions));
         proxy.plan().refusal = Some(code);
         let events = [one("a", 1), one("a", 2)];
         let outcomes = publish(&sink, &events).await;
@@ -113,7 +122,7 @@ async fn short_trouble_is_ridden_out() {
     let cluster = MockCluster::new(3).expect("a cluster");
     cluster.create_topic(TOPIC, 1, 3).expect("made");
     let brokers = cluster.bootstrap_servers();
-    let sink = sink(&KafkaConfig::new(&*brokers).timeout(PATIENCE));
+    let sink = sink(&KafkaConfig::new(&*brokers).timeout(PATIENCE).transactions(false));
     // Unlike Kafka, the mock checks no sequence numbers. It accepts a request behind one that it
     // failed, and the client then takes both as stored. One key has one request at a time.
     let events = records_over_keys(40, 1);
@@ -130,20 +139,20 @@ async fn short_trouble_is_ridden_out() {
         cluster.partition_leader(TOPIC, 0, Some(leader)).expect("moved");
         assert!(are_all_confirmed(&publish(&sink, events).await), "round {round}");
     }
-    let stored = run_blocking(move || read(&brokers, TOPIC)).await;
+    let stored = run_blocking(move || read(&brokers, TOPIC, Isolation::Committed)).await;
     assert_in_order(&stored.iter().map(|one| to_delivered(one).id).collect::<Vec<_>>(), &events);
 }
 
 /// One of two brokers is gone, with the only copy of a topic.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_is_gone_does_not_hold_up_the_others_topics() {
+async fn without_transactions_a_broker_that_is_gone_does_not_hold_up_the_others_topics() {
     let cluster = MockCluster::new(2).expect("a cluster");
     for (topic, leader) in [("a", 1), ("b", 2)] {
         cluster.create_topic(topic, 1, 1).expect("made");
         cluster.partition_leader(topic, 0, Some(leader)).expect("moved");
     }
     let template = KafkaConfig::new(cluster.bootstrap_servers()).topic("{key}").timeout(SHORT * 2);
-    let sink = sink(&template);
+    let sink = sink(&template.transactions(false).accept(vec!["kafka.replicas".into()]));
     let events = [one("a", 1), one("b", 2), one("a", 3)];
     assert!(are_all_confirmed(&publish(&sink, &[one("a", 0), one("b", 0)]).await));
     cluster.broker_down(1).expect("down");
@@ -204,13 +213,13 @@ async fn events_whose_answers_were_lost_come_again_and_none_overtakes() {
     assert_in_order(&read_stored_ids(&broker).await, &events);
 }
 
-/// A lost lease drops the calls of one partition; the others' events are on their way by the same
-/// producer.
+/// A lost lease drops the calls of one partition. Without transactions, the others' events are on
+/// their way by the same producer.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dropped_call_repeats_nothing_of_others_that_was_on_its_way() {
     let broker = broker().await;
     let (proxy, proxied) = start_proxy(&broker);
-    let sink = sink(&config(&proxied));
+    let sink = sink(&unfenced(&proxied));
     confirm(&sink, &one("a", 0)).await;
     // The promise covers answers that come within this time, which a busy machine may exceed.
     let promised = Duration::from_millis(100);
@@ -254,7 +263,7 @@ async fn a_dropped_call_repeats_nothing_of_others_that_was_on_its_way() {
 async fn closing_ends_what_is_under_way_without_confirming_it() {
     let broker = broker().await;
     let (proxy, proxied) = start_proxy(&broker);
-    let sink = sink(&config(&proxied));
+    let sink = sink(&unfenced(&proxied));
     confirm(&sink, &one("a", 0)).await;
     proxy.hold();
     let event = [one("a", 1)];

@@ -10,7 +10,7 @@ use postrider_core::{Error, ErrorKind, Outcome, PartitionId, Publish, Record, Se
 use crate::proxy::start_proxy;
 use crate::{
     SHORT, TOPIC, are_all_confirmed, broker, config, configure_topic, deliver, empty_broker, ids,
-    make_topic, one, publish, read_stored_ids, sink,
+    make_topic, one, publish, read_stored_ids, sink, unfenced,
 };
 
 const MIB: usize = 1 << 20;
@@ -55,10 +55,16 @@ async fn an_event_above_the_topics_limit_parks_with_the_limit_named() {
 /// Many keys' events go in one request, which as a whole is larger than the topic takes.
 #[tokio::test(flavor = "multi_thread")]
 async fn events_that_are_too_large_only_together_all_arrive() {
+    for has_transactions in [true, false] {
+        check_large_together(has_transactions).await;
+    }
+}
+
+async fn check_large_together(has_transactions: bool) {
     let broker = empty_broker().await;
     make_topic(&broker, TOPIC, 1, &[("max.message.bytes", "20000")]);
-    let mut settings = config(&broker);
-    settings.librdkafka.insert("linger.ms".into(), Secret::new("200"));
+    let mut settings = config(&broker).transactions(has_transactions);
+    settings.librdkafka.insert("linger.ms".into(), Secret::new("50"));
     let sink = sink(&settings);
     let mut events: Vec<Record> = (0..20).map(|n| sized(&format!("k{n}"), n, 9_000)).collect();
     events.push(sized("large", 20, 30_000));
@@ -104,7 +110,7 @@ async fn a_call_ends_in_time_and_gives_back_the_rest() {
 async fn a_full_queue_asks_for_patience() {
     let broker = broker().await;
     let (proxy, proxied) = start_proxy(&broker);
-    let mut settings = config(&proxied).timeout(SHORT);
+    let mut settings = unfenced(&proxied).timeout(SHORT);
     settings.librdkafka.insert("queue.buffering.max.messages".into(), Secret::new("10"));
     let sink = sink(&settings);
     let events: Vec<Record> = (0..100).map(|n| one(&format!("k{n}"), n)).collect();

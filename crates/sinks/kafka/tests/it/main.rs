@@ -4,31 +4,34 @@
 //! start brokers; all others share one.
 
 mod access;
-mod backlogs;
 mod bounds;
 mod changes;
 mod failures;
 mod guide;
 mod hostile;
 mod limits;
+mod order;
 mod partitions;
 mod proxy;
 #[cfg(feature = "schema-registry")]
 mod registry;
 #[cfg(feature = "schema-registry")]
 mod registry_changes;
+mod replicas;
 mod restarts;
+mod schedules;
 mod suite;
 mod transactions;
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use postrider_conformance::samples::{event_with_id, fresh_id, record};
 use postrider_conformance::sink::ReceivedMessage;
 use postrider_core::{
-    CallState, Error, ErrorKind, EventId, Outcome, PartitionId, Publish, Record, Sink,
+    Error, ErrorKind, EventId, Outcome, PartitionId, Publish, Record, Sender, Sink,
 };
 use postrider_servers::fixtures::Message;
 use postrider_servers::fixtures::kafka::{Isolation, OwnedMessage, Reader, decode};
@@ -85,19 +88,28 @@ fn config(broker: &Tenant) -> KafkaConfig {
     config.transactions_topic(broker.name(NOTES)).timeout(PATIENCE).connect_timeout(PATIENCE)
 }
 
+/// The same without transactions.
+fn unfenced(broker: &Tenant) -> KafkaConfig {
+    config(broker).transactions(false)
+}
+
 fn sink(config: &KafkaConfig) -> Arc<Kafka> {
     Arc::new(Kafka::new(config).expect("valid settings"))
 }
 
 /// All records of a topic, each partition's in order.
 async fn read_records(broker: &Tenant, topic: &str) -> Vec<OwnedMessage> {
-    let brokers = broker.address.to_string();
-    let topic = broker.name(topic);
-    run_blocking(move || read(&brokers, &topic)).await
+    read_with(broker, topic, Isolation::Committed).await
 }
 
-fn read(brokers: &str, topic: &str) -> Vec<OwnedMessage> {
-    let reader = Reader::new(brokers, Isolation::Committed, PATIENCE).expect("an address");
+async fn read_with(broker: &Tenant, topic: &str, isolation: Isolation) -> Vec<OwnedMessage> {
+    let brokers = broker.address.to_string();
+    let topic = broker.name(topic);
+    run_blocking(move || read(&brokers, &topic, isolation)).await
+}
+
+fn read(brokers: &str, topic: &str, isolation: Isolation) -> Vec<OwnedMessage> {
+    let reader = Reader::new(brokers, isolation, PATIENCE).expect("an address");
     reader.read_topic(topic).expect("all records")
 }
 
@@ -126,13 +138,38 @@ fn one(key: &str, n: u64) -> Record {
 }
 
 async fn publish(sink: &Kafka, records: &[Record]) -> Vec<Outcome> {
-    publish_with(sink, &CallState::default(), records).await
+    publish_as(sink, None, records, PATIENCE).await
 }
 
-/// Publishes as a relay does that holds its partition for as long as `state` lives.
-async fn publish_with(sink: &Kafka, state: &CallState, records: &[Record]) -> Vec<Outcome> {
+/// A relay's lease. All have the same source and sink.
+#[derive(Default)]
+struct Lease {
+    is_lost: AtomicBool,
+}
+
+impl Lease {
+    const NAME: &str = "shop";
+}
+
+impl Sender for Lease {
+    fn name(&self) -> &str {
+        Self::NAME
+    }
+
+    fn has_lease(&self) -> bool {
+        !self.is_lost.load(SeqCst)
+    }
+}
+
+async fn publish_as(
+    sink: &Kafka,
+    sender: Option<&dyn Sender>,
+    records: &[Record],
+    sending_time: Duration,
+) -> Vec<Outcome> {
     let partition = PartitionId::numbered(0, 1);
-    let call = Publish::new(&partition, records).within(PATIENCE).with_state(state);
+    let call = Publish::new(&partition, records).within(sending_time);
+    let call = sender.map_or(call, |sender| call.with_sender(sender));
     let outcomes = sink.publish(call).await;
     assert_eq!(outcomes.len(), records.len());
     outcomes
@@ -145,16 +182,16 @@ async fn confirm(sink: &Kafka, record: &Record) {
 
 /// Sends events again until each is acknowledged, as a relay does. Returns the failures on the way.
 async fn deliver(sink: &Kafka, records: &[Record]) -> Vec<Error> {
-    deliver_with(sink, &CallState::default(), records).await
+    deliver_as(sink, None, records).await
 }
 
-async fn deliver_with(sink: &Kafka, state: &CallState, records: &[Record]) -> Vec<Error> {
+async fn deliver_as(sink: &Kafka, sender: Option<&dyn Sender>, records: &[Record]) -> Vec<Error> {
     let mut pending = records.to_vec();
     let mut failures = Vec::new();
     let until = Instant::now() + PATIENCE * 2;
     while !pending.is_empty() {
         assert!(Instant::now() < until, "not delivered: {:?}", failures.last());
-        let outcomes = publish_with(sink, state, &pending).await;
+        let outcomes = publish_as(sink, sender, &pending, PATIENCE).await;
         for (record, outcome) in std::mem::take(&mut pending).into_iter().zip(outcomes) {
             match outcome {
                 Outcome::Confirmed | Outcome::Duplicate => continue,

@@ -15,6 +15,7 @@ use postrider_servers::kafka::protocol::{self, ProduceRequest};
 
 use crate::NOTES;
 
+const INIT_PRODUCER_ID: [u8; 2] = [0, 22];
 const END_TXN: [u8; 2] = [0, 26];
 const HOST: &str = "127.0.0.1";
 /// A name that the sink takes for another machine's, though the resolver reads it as 127.0.0.1.
@@ -41,8 +42,8 @@ pub(crate) struct Plan {
     pub(crate) unheld: usize,
     /// Holds only so many requests, if it is set.
     pub(crate) most_held: Option<usize>,
-    /// Shows clients a cluster id that Apache Kafka would not make.
-    pub(crate) is_other_product: bool,
+    /// Requests for a producer id that have arrived.
+    pub(crate) inits: usize,
     /// Requests with events that have arrived.
     pub(crate) requests: usize,
     /// Answers every request with events by this code of the broker.
@@ -113,6 +114,7 @@ impl Protocol for Plan {
 
     fn handle_request(&mut self, lost: &mut HashSet<i32>, frame: Vec<u8>) -> Action {
         let request = &frame[4..];
+        self.inits += usize::from(request.starts_with(&INIT_PRODUCER_ID));
         if self.loses_ends && request.starts_with(&END_TXN) {
             lost.extend(protocol::read_correlation_id(&request[4..]));
         }
@@ -140,11 +142,6 @@ impl Protocol for Plan {
         }
         let host = if self.elsewhere { ELSEWHERE } else { HOST };
         protocol::rewrite_address(&mut frame, self.ports.0, (host, self.ports.1));
-        if self.is_other_product
-            && let Some(at) = frame.windows(6).position(|part| part == b"kafkaA")
-        {
-            frame[at] = b'.';
-        }
         Action::Pass(frame)
     }
 }

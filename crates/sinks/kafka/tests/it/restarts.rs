@@ -114,6 +114,9 @@ async fn a_relay_whose_transactional_id_has_expired_repeats_nothing_of_another()
     let expiry = "transactional.id.expiration.ms=2000
         transaction.remove.expired.transaction.cleanup.interval.ms=200";
     let (_cluster, broker) = launch(Options { settings: expiry, ..Options::default() }).await;
+    make_topic(&broker, "plain", 1, &[]);
+    let unnamed = sink(&config(&broker).topic(broker.name("plain")));
+    deliver(&unnamed, &records_over_keys(1, 1)).await;
     let idle = sink(&settings(&broker));
     let other = sink(&settings(&broker));
     let events = records_over_keys(9, 2);
@@ -124,6 +127,8 @@ async fn a_relay_whose_transactional_id_has_expired_repeats_nothing_of_another()
     deliver(&idle, &events[3..]).await;
     assert_eq!(read_committed_ids(&broker).await, ids(&events));
     assert!(are_all_duplicates(&publish(&idle, &events).await));
+    // This sink's id has been idle for even longer.
+    assert!(are_all_confirmed(&publish(&unnamed, &events).await));
 }
 
 /// Sends batches until it is stopped, and counts them. Returns all that it has sent.
@@ -201,7 +206,10 @@ async fn end_leaders_under_load(ends: &[StopFn]) {
         };
         block_in_place(|| tokio::runtime::Handle::current().block_on(load))
     });
-    assert_eq!(read_committed_ids(&broker).await, ids(&sent_once));
+    // After a time-out of one key, the others may pass it.
+    let arrived = read_committed_ids(&broker).await;
+    assert_eq!(arrived.len(), sent_once.len());
+    assert_in_order(&arrived, &sent_once);
     let arrived = read_committed(&broker, "plain").await;
     assert_in_order(
         &arrived.iter().map(|one| to_delivered(one).id).collect::<Vec<_>>(),

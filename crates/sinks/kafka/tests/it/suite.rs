@@ -14,7 +14,7 @@ use postrider_sink_kafka::{Kafka, KafkaConfig};
 
 use crate::proxy::{Plan, start_proxy};
 use crate::transactions::read_committed;
-use crate::{NOTES, PATIENCE, TOPIC, config, make_topic, read_stored, sink, to_delivered};
+use crate::{NOTES, PATIENCE, TOPIC, config, make_topic, sink, to_delivered};
 
 const PASSWORD: &str = "s3cret-p4ss";
 /// Some behaviours wait for it to pass, and the others must not reach it on a busy machine.
@@ -43,7 +43,12 @@ impl Sink for NoDeadlineSink {
     }
 }
 
-struct Harness<const IN_TRANSACTIONS: bool> {
+/// The values of the setting `transactions`.
+const OFF: u8 = 0;
+const ON: u8 = 1;
+const NAMED: u8 = 2;
+
+struct Harness<const TRANSACTIONS: u8> {
     broker: Tenant,
     proxy: FaultProxy<Plan>,
     config: KafkaConfig,
@@ -51,7 +56,7 @@ struct Harness<const IN_TRANSACTIONS: bool> {
 }
 
 #[async_trait]
-impl<const IN_TRANSACTIONS: bool> SinkHarness for Harness<IN_TRANSACTIONS> {
+impl<const TRANSACTIONS: u8> SinkHarness for Harness<TRANSACTIONS> {
     async fn fresh() -> Self {
         let broker = crate::empty_broker().await;
         // The suite's largest event has a payload of a whole MiB.
@@ -59,7 +64,10 @@ impl<const IN_TRANSACTIONS: bool> SinkHarness for Harness<IN_TRANSACTIONS> {
         make_topic(&broker, NOTES, 1, &[]);
         let (proxy, proxied) = start_proxy(&broker);
         let mut config = config(&proxied).topic(broker.name(TOPIC)).timeout(TIMEOUT);
-        config.transactions = IN_TRANSACTIONS.then(|| broker.name("suite"));
+        config.transactions = match TRANSACTIONS {
+            NAMED => broker.name("suite").into(),
+            other => (other == ON).into(),
+        };
         config.librdkafka.insert("ssl.key.password".into(), Secret::new(PASSWORD));
         let sink = sink(&config);
         Self { broker, proxy, config, sink }
@@ -70,11 +78,7 @@ impl<const IN_TRANSACTIONS: bool> SinkHarness for Harness<IN_TRANSACTIONS> {
     }
 
     async fn delivered(&self) -> Vec<ReceivedMessage> {
-        if IN_TRANSACTIONS {
-            read_committed(&self.broker, TOPIC).await.iter().map(to_delivered).collect()
-        } else {
-            read_stored(&self.broker).await
-        }
+        read_committed(&self.broker, TOPIC).await.iter().map(to_delivered).collect()
     }
 
     /// No broker names a wait.
@@ -84,7 +88,7 @@ impl<const IN_TRANSACTIONS: bool> SinkHarness for Harness<IN_TRANSACTIONS> {
 
     async fn fail_next(&self, times: u32, fault: ReceiverFault) {
         // Without transactions, an event of a refused request is sent once more, alone.
-        let each = if fault == ReceiverFault::Refusing && !IN_TRANSACTIONS { 2 } else { 1 };
+        let each = if fault == ReceiverFault::Refusing && TRANSACTIONS == OFF { 2 } else { 1 };
         self.proxy.plan().faults.next = Some((times * each, fault));
     }
 
@@ -118,9 +122,13 @@ impl<const IN_TRANSACTIONS: bool> SinkHarness for Harness<IN_TRANSACTIONS> {
 }
 
 mod each_by_itself {
-    postrider_conformance::sink_suite!(crate::suite::Harness<false>);
+    postrider_conformance::sink_suite!(crate::suite::Harness<{ crate::suite::OFF }>);
 }
 
 mod in_transactions {
-    postrider_conformance::sink_suite!(crate::suite::Harness<true>);
+    postrider_conformance::sink_suite!(crate::suite::Harness<{ crate::suite::ON }>);
+}
+
+mod in_named_transactions {
+    postrider_conformance::sink_suite!(crate::suite::Harness<{ crate::suite::NAMED }>);
 }

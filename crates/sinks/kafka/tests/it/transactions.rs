@@ -1,4 +1,4 @@
-//! Transactions under crashes, concurrent relays, lost responses and a restored database.
+//! Named transactions under crashes, concurrent relays, lost responses and a restored database.
 //!
 //! Invariant: however often an event is sent, it is committed once and in its key's order. No new
 //! event is left out.
@@ -22,9 +22,9 @@ use rdkafka::producer::{BaseRecord, DefaultProducerContext, Producer, ThreadedPr
 
 use crate::proxy::start_proxy;
 use crate::{
-    NOTES, PATIENCE, SHORT, TOPIC, are_all_confirmed, config, configure_topic, deliver,
-    empty_broker, fail, ids, make_topic, one, publish, records_over_keys, run_blocking, sink,
-    to_delivered,
+    Lease, NOTES, PATIENCE, SHORT, TOPIC, are_all_confirmed, config, configure_topic, deliver,
+    empty_broker, fail, ids, make_topic, one, publish, publish_as, records_over_keys, run_blocking,
+    sink, to_delivered,
 };
 
 /// The shared broker with the topic and the topic of notes.
@@ -304,7 +304,7 @@ fn begin_transaction(broker: &Tenant, id: &str) -> ThreadedProducer<DefaultProdu
     producer
 }
 
-/// Nobody waits for two calls any more, of which one is under way and one behind it.
+/// Nobody waits for a call any more, and its relay has lost the lease.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_call_that_was_given_up_takes_the_partition_from_nobody() {
     let broker = broker().await;
@@ -318,10 +318,11 @@ async fn a_call_that_was_given_up_takes_the_partition_from_nobody() {
         outcomes = publish(&zombie, &events[3..6]) => panic!("{outcomes:?}"),
         () = proxy.wait_until_holding() => {}
     }
-    let behind = publish(&zombie, &events[6..]);
-    tokio::time::timeout(Duration::from_millis(200), behind).await.expect_err("its turn is later");
     assert!(are_all_confirmed(&publish(&other, &events[3..6]).await));
     proxy.release();
+    let lost = Lease { is_lost: true.into() };
+    let late = publish_as(&zombie, Some(&lost), &events[6..], PATIENCE).await;
+    assert!(matches!(&late[0], Outcome::Failed(error) if error.kind() == ErrorKind::Fenced));
     assert!(are_all_duplicates(&publish(&zombie, &events[..6]).await));
     assert_eq!(read_committed_ids(&broker).await, ids(&events[..6]));
     let notes = read_committed(&broker, NOTES).await;
@@ -377,22 +378,6 @@ async fn a_topic_of_notes_that_is_compacted_is_reported() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_compacted_topic_gets_advice_until_it_is_followed() {
-    let broker = broker().await;
-    let is_advised = async |config: KafkaConfig| {
-        let notices = sink(&config).examine().await.expect("examined");
-        notices.iter().any(|notice| notice.code_id() == Some("kafka.compacted"))
-    };
-    make_topic(&broker, "notes", 1, &[]);
-    assert!(!is_advised(config(&broker)).await);
-    make_topic(&broker, "state", 1, &[("cleanup.policy", "compact")]);
-    assert!(is_advised(config(&broker)).await);
-    assert!(is_advised(config(&broker).topic(broker.name("state"))).await);
-    assert!(!is_advised(config(&broker).pipelining(false)).await);
-    assert!(!is_advised(settings(&broker).transactions_topic(broker.name("notes"))).await);
-}
-
 /// Builds an event that has the key and value of a note.
 fn forge_note(broker: &Tenant, topic: &str, value: Vec<u8>) -> Record {
     let topic = Topic::new(topic).expect("valid");
@@ -435,7 +420,7 @@ async fn only_a_tombstone_has_a_null_value_with_or_without_transactions() {
         let event = event.payload(ContentType::new(content_type).unwrap(), "").build().unwrap();
         record(event, 1)
     };
-    for settings in [config(&broker), settings(&broker)] {
+    for settings in [config(&broker).transactions(false), settings(&broker)] {
         let sink = sink(&settings);
         for content_type in ["application/x-tombstone", "application/json"] {
             assert!(are_all_confirmed(&publish(&sink, &[build(content_type)]).await));
