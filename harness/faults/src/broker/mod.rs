@@ -203,9 +203,10 @@ impl Destination for Broker {
         let ends_calmly = self.shared.tap.is_some();
         let mut arrived = Deliveries { drops_repetitions, ends_calmly, ..Deliveries::default() };
         let held = lock(&self.shared.server).read_stored()?;
-        for (at, message) in (0..).zip(held) {
+        for (index, message) in held.into_iter().enumerate() {
             match message {
                 Ok(message) => {
+                    let at = lock(&self.shared.server).find_place(index).unwrap_or(index as u64);
                     let place = DeliveryPosition::Stored { at };
                     arrived.deliveries.push(Delivery { message, place });
                 }

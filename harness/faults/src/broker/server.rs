@@ -88,6 +88,12 @@ pub(crate) trait Server: Send {
     /// How many events it holds.
     fn count(&mut self) -> Result<u64>;
 
+    /// Returns the place of a message that was read last, in the terms of `count`, if that may
+    /// differ from its index.
+    fn find_place(&self, _index: usize) -> Option<u64> {
+        None
+    }
+
     /// What it holds, in its order.
     fn read_stored(&mut self) -> Result<Vec<Result<ReceivedMessage>>>;
 }

@@ -1,6 +1,6 @@
-//! Apache Kafka, one node or three: a topic of one partition. In every other schedule events come
-//! in transactions, and only what is committed counts. Busy keys are always pipelined instead,
-//! and their topic may grow.
+//! Apache Kafka, one node or three: a topic of one partition, of which only what is committed
+//! counts. The schedules take turns with the values of the setting `transactions`. Busy keys always
+//! get named transactions, and their topic may grow.
 //!
 //! Invariant: relays have no more events under way, all together, than `under_way` in the topic's
 //! nature. Node 0 stands behind the proxy, and is the one that is stopped and killed. It gets the
@@ -53,18 +53,25 @@ const LIMIT: &str = "max.message.bytes";
 const SMALL_BYTES: &str = "40000";
 /// Far above the largest event.
 const ANY_BYTES: &str = "1000000";
-/// Events in one producer of a relay's sink (`queue.buffering.max.messages`, in a hurry): few, so
-/// that little is unconfirmed. In transactions nothing is.
+/// Events in the producer of a sink without transactions (`queue.buffering.max.messages`, in a
+/// hurry): few, so that little is unconfirmed.
 const QUEUED: u64 = 16;
-/// The same with busy keys, where one key's run must leave room for those of the others.
-const QUEUED_IF_BUSY: u64 = 256;
-/// Of a relay's sink: the usual one, the gapless one, and the one for events that were refused
-/// together.
-const PRODUCERS: u64 = 3;
+/// The most events in a transaction, whose commit may be unconfirmed.
+const IN_TRANSACTION: u64 = 8_192;
+/// A producer that was given up may still have its events under way beside the next one's.
+const PRODUCERS: u64 = 2;
 /// A quota that the writer exceeds, in bytes a second.
 const QUOTA: f64 = 50_000.0;
 /// What the proxy waits before each piece while the broker is slow.
 const SLOW: Duration = Duration::from_millis(20);
+
+/// The setting `transactions`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Transactions {
+    Default,
+    Off,
+    Named,
+}
 
 /// A running server with its topic.
 struct Topic {
@@ -74,7 +81,9 @@ struct Topic {
     /// Connected to the server that runs now.
     reader: Option<Reader>,
     relays: u64,
-    in_transactions: bool,
+    transactions: Transactions,
+    /// The offsets of the records that were read last, unless the topic has grown.
+    offsets: Vec<u64>,
     has_busy_keys: bool,
     has_grown: bool,
 }
@@ -85,7 +94,11 @@ impl Topic {
         let server = Kafka::launch(&options).context("start Kafka")?;
         let proxy = KafkaProxy::start(&server.addresses()).context("start a way to it")?;
         let relays = schedule.relays as u64;
-        let in_transactions = schedule.index % 2 == 1 && !schedule.busy_keys;
+        let transactions = match schedule.index % 4 {
+            0 if !schedule.busy_keys => Transactions::Default,
+            2 if !schedule.busy_keys => Transactions::Off,
+            _ => Transactions::Named,
+        };
         for name in [TOPIC, NOTES] {
             server.admin().create_topic(name, 1, &[("message.timestamp.type", "LogAppendTime")])?;
         }
@@ -96,7 +109,8 @@ impl Topic {
             registry: None,
             reader: None,
             relays,
-            in_transactions,
+            transactions,
+            offsets: Vec::new(),
             has_busy_keys,
             has_grown: false,
         };
@@ -141,18 +155,20 @@ impl Server for Topic {
     }
 
     fn profile(&self) -> BrokerProfile {
-        let queued = if self.has_busy_keys { QUEUED_IF_BUSY } else { QUEUED };
-        let under_way = queued * PRODUCERS * self.relays;
-        let drops_repetitions = self.in_transactions;
+        let is_off = self.transactions == Transactions::Off;
+        let under_way = self.relays * if is_off { QUEUED * PRODUCERS } else { IN_TRANSACTION };
+        let drops_repetitions = self.transactions == Transactions::Named;
         BrokerProfile { drops_repetitions, under_way, slow: SLOW }
     }
 
     fn format_settings(&self, port: u16) -> String {
         self.proxy.advertise_port(port);
-        let transactions = if self.in_transactions {
-            format!("transactions = \"faults\"\ntransactions_topic = \"{NOTES}\"\n")
-        } else {
-            String::new()
+        let transactions = match self.transactions {
+            Transactions::Default => String::new(),
+            Transactions::Off => "transactions = false\n".to_owned(),
+            Transactions::Named => {
+                format!("transactions = \"faults\"\ntransactions_topic = \"{NOTES}\"\n")
+            }
         };
         let others: String =
             self.proxy.addresses()[1..].iter().map(|at| format!(",{at}")).collect();
@@ -164,15 +180,15 @@ impl Server for Topic {
     /// Requests stay below what the proxy cuts after, so that each comes through some time.
     fn fast_settings(&self) -> &'static str {
         const { assert!(LARGEST >= 65_536, "batch.size below is smaller") };
-        if self.in_transactions {
-            return "timeout = \"3s\"\nconnect_timeout = \"3s\"\n\
-                    librdkafka = { \"batch.size\" = \"65536\" }\n";
-        }
         if self.has_busy_keys {
             return "timeout = \"3s\"\nconnect_timeout = \"3s\"\nlibrdkafka = \
-                    { \"queue.buffering.max.messages\" = \"256\", \"batch.size\" = \"65536\", \
+                    { \"batch.size\" = \"65536\", \
                     \"topic.metadata.refresh.interval.ms\" = \"500\", \
                     \"metadata.max.age.ms\" = \"900000\" }\n";
+        }
+        if self.transactions != Transactions::Off {
+            return "timeout = \"3s\"\nconnect_timeout = \"3s\"\n\
+                    librdkafka = { \"batch.size\" = \"65536\" }\n";
         }
         "timeout = \"3s\"\nconnect_timeout = \"3s\"\n\
          librdkafka = { \"queue.buffering.max.messages\" = \"16\", \"batch.size\" = \"65536\" }\n"
@@ -229,11 +245,15 @@ impl Server for Topic {
 
     fn count(&mut self) -> Result<u64> {
         if self.has_grown {
-            return Ok(self.open_reader()?.count_messages(TOPIC)?);
+            return Ok(self.open_reader()?.count_offsets(TOPIC)?);
         }
         let Range { start, end } = self.open_reader()?.fetch_offsets(TOPIC, PARTITION)?;
         ensure!(start == 0, "the topic begins at {start}: records were deleted");
         u64::try_from(end).context("an offset is not negative")
+    }
+
+    fn find_place(&self, index: usize) -> Option<u64> {
+        self.offsets.get(index).copied()
     }
 
     /// Reads what is committed.
@@ -243,7 +263,8 @@ impl Server for Topic {
         }
         let records = self.open_reader()?.read_to_end(TOPIC)?;
         let has_no_gap = (0..).zip(&records).all(|(offset, record)| record.offset() == offset);
-        ensure!(self.in_transactions || has_no_gap, "a record is missing");
+        ensure!(self.transactions != Transactions::Off || has_no_gap, "a record is missing");
+        self.offsets = records.iter().map(|record| record.offset().unsigned_abs()).collect();
         let stored = to_received(records.iter().map(decode));
         let Some(registry) = &self.registry else { return Ok(stored) };
         let events = stored.into_iter().map(|message| registry.remove_frame(message?));
