@@ -179,10 +179,10 @@ impl RelayProcess {
         let mut last = Progress { at: Instant::now(), messages: 0, cpu: Duration::ZERO };
         let mut looks = vec![last];
         let mut give_up = last.at + GIVE_UP;
-        while last.messages < events {
+        while last.messages < events || last.at.elapsed() < place.settling_time() {
             let is_midway = (1..events * 9 / 10).contains(&last.messages);
             tokio::time::sleep(if is_midway { LOOK_SELDOM } else { LOOK_OFTEN }).await;
-            let messages = place.count_messages(name).await?;
+            let messages = place.measure_progress(name).await?;
             let at = Instant::now();
             let process = Process::find(self.process.process_id())?;
             if messages > last.messages {
@@ -192,8 +192,15 @@ impl RelayProcess {
                 let log = self.process.read_log()?;
                 bail!("it stopped after {messages} of {events} events:\n{log}");
             }
-            last = Progress { at, messages, cpu: process.cpu() };
-            looks.push(last);
+            if last.messages < events || messages > last.messages {
+                last = Progress { at, messages, cpu: process.cpu() };
+                looks.push(last);
+            }
+        }
+        if !place.settling_time().is_zero() {
+            for look in &mut looks {
+                look.messages = look.messages * events / last.messages.max(1);
+            }
         }
         Ok(looks)
     }

@@ -70,6 +70,7 @@ const ROUTES: [Route; 3] = [
             (DRAIN, MQ_BRIDGE, Goal::AtLeast(1.2)),
             (WARM, MQ_BRIDGE, Goal::AtLeast(1.25)),
             (WARM, DEBEZIUM, Goal::AtLeast(2.0)),
+            (DRAIN, Candidate::Baseline, Goal::AtLeast(0.8)),
             (P99, MQ_BRIDGE, Goal::AtMost(1.0)),
         ],
     },
@@ -201,12 +202,22 @@ impl Route {
                 let value = |run: &Latencies| run.percentile(percent);
                 self.compare(report, comparison.sides, &waits, (what, "ms"), value);
             }
+            self.report_added_wait(report, comparison.sides, &waits);
         }
         let rows = comparison.sides.iter().enumerate().map(|(at, side)| {
             let drained = drained.get(at).map_or(&[][..], Vec::as_slice);
             table::format_row(self.name, *side, drained, waits.get(at).map_or(&[], Vec::as_slice))
         });
         Ok(rows.take(drained.len().max(waits.len())).collect())
+    }
+
+    /// Reports by how much Postrider's median exceeds the baseline's, if there is a baseline.
+    fn report_added_wait(&self, report: &mut Report, sides: &[Candidate], all: &[Vec<Latencies>]) {
+        let Some(at) = sides.iter().position(|side| *side == Candidate::Baseline) else { return };
+        let pairs = all[0].iter().zip(&all[at]);
+        let added = pairs.map(|(ours, theirs)| ours.percentile(50) - theirs.percentile(50));
+        let figure = format!("{} above the baseline", self.name_figure(P50));
+        report.add_absolute(&figure, &Samples(added.collect()), "ms", Some(Goal::AtMost(20.0)));
     }
 
     fn report_drain(

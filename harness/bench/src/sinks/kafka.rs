@@ -120,7 +120,8 @@ impl Broker for KafkaBroker {
         let brokers = self.server.address().to_string();
         let topic = name.to_owned();
         let counted = tokio::task::spawn_blocking(move || {
-            Reader::new(&brokers, Isolation::Committed, PATIENCE)?.count_messages(&topic)
+            let records = Reader::new(&brokers, Isolation::Committed, PATIENCE)?.read_topic(&topic);
+            records.map(|records| records.len() as u64)
         });
         let held = counted.await.context("count")??;
         self.server.admin().delete_topic(name)?;

@@ -36,6 +36,16 @@ pub(crate) trait Destination: Send + Sync {
     /// Counts the messages in the destination.
     async fn count_messages(&self, name: &str) -> Result<u64>;
 
+    /// Returns a number that grows with each message, and is cheap to ask for.
+    async fn measure_progress(&self, name: &str) -> Result<u64> {
+        self.count_messages(name).await
+    }
+
+    /// Returns how long that number must stand still at the end, if it can exceed the messages.
+    fn settling_time(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// Reads the event ids of these messages.
     async fn read_ids(&self, name: &str, messages: u64) -> Result<Vec<String>>;
 

@@ -1,5 +1,6 @@
 //! Apache Kafka as the end of a route.
 
+use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,6 +12,7 @@ use postrider_servers::kafka::{Kafka, Options};
 use postrider_sink_kafka::KafkaConfig;
 use rdkafka::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::error::KafkaError;
 use rdkafka::message::{BorrowedMessage, Headers, Message};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use tokio::task::JoinSet;
@@ -40,11 +42,12 @@ impl KafkaDestination {
     }
 
     /// Returns a consumer at the beginning of all partitions.
-    fn open_reader(&self, topic: &str) -> Result<BaseConsumer> {
+    fn open_reader(&self, topic: &str, reports_ends: bool) -> Result<BaseConsumer> {
         let mut config = ClientConfig::new();
         config.set("bootstrap.servers", self.address().to_string()).set("group.id", "read");
         // By default a consumer with a full queue pauses for a second.
         config.set("enable.auto.commit", "false").set("fetch.queue.backoff.ms", "10");
+        config.set("enable.partition.eof", reports_ends.to_string());
         let reader: BaseConsumer = config.create()?;
         let mut all = TopicPartitionList::new();
         for partition in 0..PARTITIONS {
@@ -66,6 +69,27 @@ impl Destination for KafkaDestination {
     }
 
     async fn count_messages(&self, name: &str) -> Result<u64> {
+        let reader = self.open_reader(name, true)?;
+        let counted = tokio::task::spawn_blocking(move || {
+            let (mut messages, mut ended) = (0, HashSet::new());
+            while (0..PARTITIONS).any(|partition| !ended.contains(&partition)) {
+                match reader.poll(PATIENCE).context("the topic's end did not come")? {
+                    Err(KafkaError::PartitionEOF(partition)) => ended.extend([partition]),
+                    record => messages += record.map(|_| 1)?,
+                }
+            }
+            anyhow::Ok(messages)
+        });
+        counted.await.context("count")?
+    }
+
+    /// The end of each transaction takes an offset too.
+    fn settling_time(&self) -> Duration {
+        Duration::from_millis(500)
+    }
+
+    /// Counts the committed offsets.
+    async fn measure_progress(&self, name: &str) -> Result<u64> {
         let reader = Arc::clone(&self.counter);
         let topic = name.to_owned();
         let counted = tokio::task::spawn_blocking(move || {
@@ -78,7 +102,7 @@ impl Destination for KafkaDestination {
     }
 
     async fn read_ids(&self, name: &str, messages: u64) -> Result<Vec<String>> {
-        let reader = self.open_reader(name)?;
+        let reader = self.open_reader(name, false)?;
         let read = tokio::task::spawn_blocking(move || {
             let mut ids = Vec::new();
             let give_up = Instant::now() + PATIENCE;
@@ -93,7 +117,7 @@ impl Destination for KafkaDestination {
     }
 
     async fn listen(&self, name: &str, arrivals: Arrivals) -> Result<JoinSet<Result<()>>> {
-        let reader = self.open_reader(name)?;
+        let reader = self.open_reader(name, false)?;
         let mut task = JoinSet::new();
         task.spawn_blocking(move || {
             while !arrivals.is_closed() {
