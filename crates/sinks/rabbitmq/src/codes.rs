@@ -5,6 +5,9 @@ pub(crate) use postrider_core::codes::*;
 postrider_core::codes! {
     /// The codes of RabbitMQ.
     RABBITMQ {
+        Safety Problem RABBITMQ_TEMPORARY_QUEUE "rabbitmq.temporary-queue"
+            "the broker deletes the queue with its unread events"
+            or "empty and delete the queue, and declare it as durable and without auto-delete";
         Optional Note RABBITMQ_QUEUE_TYPE "rabbitmq.queue-type" "a classic queue is not replicated"
             or "in a cluster, declare a new queue with queue_type = \"quorum\"";
         Optional Note RABBITMQ_UNCHECKED "rabbitmq.unchecked"

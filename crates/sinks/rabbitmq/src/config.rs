@@ -5,11 +5,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use postrider_core::safety::check_accept;
 use postrider_core::{Error, Result, Secret, Unroutable};
 use postrider_encoding::{Encoding, MessageConfig};
 use postrider_settings::units::{MIB, TIMEOUTS};
 use postrider_settings::{Key, Section, Settings, choices};
 use postrider_transport::TlsConfig;
+
+use crate::codes;
 
 /// The longest `servers` list: more nodes than any cluster has.
 const MAX_SERVERS: usize = 64;
@@ -104,7 +107,7 @@ pub struct RabbitMqConfig {
     /// Whether an event that is routed to no queue is discarded, as with `unroutable = "drop"`.
     #[setting(flatten)]
     pub unbound: Unbound,
-    /// A queue whose existence the sink checks. With `declare`, the sink creates and binds it.
+    /// A queue that must exist and be durable. With `declare`, the sink creates and binds it.
     pub queue: Option<String>,
     /// Creates the exchange, the queue and its binding if they are missing. They are durable.
     /// An exchange with placeholders is created for its first event.
@@ -116,6 +119,10 @@ pub struct RabbitMqConfig {
     /// The key of the binding that `declare` creates.
     #[setting(default = "#")]
     pub binding_key: String,
+    /// The codes of the risks that you take, such as `rabbitmq.temporary-queue`. For any other
+    /// risk that the sink finds, events wait.
+    #[setting(shape = Texts, comma_separated)]
+    pub accept: Vec<String>,
     /// The user; by default the one in the URL, or `guest`. Needs `password`.
     pub user: Option<String>,
     /// The user's password.
@@ -164,6 +171,7 @@ impl RabbitMqConfig {
     pub fn check(&self) -> Result<()> {
         self.check_ranges()?;
         self.to_access().check()?;
+        check_accept(&self.accept, codes::RABBITMQ)?;
         let names = [("binding_key", Some(&self.binding_key)), ("queue", self.queue.as_ref())];
         for (key, name) in names {
             if name.is_some_and(|name| name.len() > 255 || name.is_empty() && key == "queue") {
@@ -261,6 +269,7 @@ mod tests {
             ("client_key_file = 'a'", "client_certificate_file"),
             ("external = true", "client_certificate_file"),
             ("queue = ''", "queue"),
+            ("accept = ['rabbitmq.binding']", "accept"),
         ] {
             let error = read(more).and_then(|config| config.check().map_err(|error| error.chain()));
             let error = error.expect_err(more);

@@ -164,13 +164,18 @@ pub(crate) fn topology_error(failure: &lapin::Error, what: &str) -> Error {
     add_reply(error.with_code(code), reply)
 }
 
-/// Returns whether a declaration failed because the existing exchange or queue has another type, or
-/// is not durable.
-pub(crate) fn is_other_type(failure: &lapin::Error) -> bool {
-    let Failure::ProtocolError(reply) = failure.kind() else { return false };
-    let differs =
-        |name| reply.get_message().as_str().contains(&format!("inequivalent arg '{name}'"));
-    ["type", "x-queue-type", "durable"].into_iter().any(differs)
+/// Returns whether the broker refused a request, and closed only the request's channel.
+pub(crate) fn is_refusal(failure: &lapin::Error) -> bool {
+    matches!(failure.kind(), Failure::ProtocolError(reply)
+        if matches!(reply.kind(), AMQPErrorKind::Soft(_)))
+}
+
+/// Returns the flag or argument in which an existing exchange or queue differs from a declaration.
+/// The broker names only the first difference. It compares `durable` and `auto_delete` before the
+/// arguments.
+pub(crate) fn find_difference(failure: &lapin::Error) -> Option<&str> {
+    let Failure::ProtocolError(reply) = failure.kind() else { return None };
+    reply.get_message().as_str().split_once("inequivalent arg '")?.1.split('\'').next()
 }
 
 #[cfg(test)]

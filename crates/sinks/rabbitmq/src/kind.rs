@@ -90,7 +90,10 @@ impl SinkAdapter for ExchangeKind {
     async fn examine(&self, section: &Section, checklist: &mut Checklist, _: Duration) -> bool {
         let config = RabbitMqConfig::read(section);
         skip_varying_destination(checklist, &config.exchange);
-        if config.declare && config.queue.is_some() {
+        if config.queue.is_none() {
+            let reason = "a publisher cannot list an exchange's queues; name one in `queue`";
+            checklist.skip(codes::RABBITMQ_TEMPORARY_QUEUE, reason);
+        } else if config.declare {
             let code = codes::RABBITMQ_QUEUE_TYPE;
             let finding = Finding::new("queue_type is classic", code.remedy);
             checklist.record(code, (config.queue_type == QueueType::Classic).then_some(finding));
@@ -134,6 +137,11 @@ impl SinkAdapter for StreamKind {
 
     async fn preview(&self, section: &Section, record: &Record) -> Result<Preview> {
         crate::stream::encode::preview(&RabbitMqStreamConfig::read(section), record)
+    }
+
+    async fn examine(&self, _: &Section, checklist: &mut Checklist, _: Duration) -> bool {
+        checklist.skip(codes::RABBITMQ_TEMPORARY_QUEUE, "a stream is always durable");
+        true
     }
 
     fn describe_dropping(&self, _: &Section) -> Option<String> {

@@ -15,6 +15,7 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, OptionFuture, join_all, maybe_done};
 use lapin::types::ShortString;
 use lapin::{Confirmation, ErrorKind as Failure};
+use postrider_core::safety::refuse_unsafe;
 use postrider_core::{
     Capabilities, Chain, Error, EventId, Notice, Outcome, Publish, Record, Result, Sink, by_key,
     lock,
@@ -130,7 +131,21 @@ impl RabbitMq {
         self.connection.get(|| self.connect()).await
     }
 
+    /// Opens a connection for events. Fails while the queue is unsafe, so each retry looks again.
     async fn connect(&self) -> Result<Connection> {
+        let connection = self.open_connection().await?;
+        if self.topology.declare {
+            self.finish_in_time(&connection, self.topology.ensure(&connection)).await?;
+        }
+        let risks = self.examine_queue(&connection).await?;
+        if let Err(refusal) = refuse_unsafe(risks, &self.config.accept) {
+            connection.close(self.config.timeout).await;
+            return Err(refusal);
+        }
+        Ok(connection)
+    }
+
+    async fn open_connection(&self) -> Result<Connection> {
         let login = self.login.get();
         let channels = lock(&self.channel_limit).update(self.config.in_flight);
         let open = |address| {
@@ -140,10 +155,12 @@ impl RabbitMq {
         let connection =
             try_each_server(&login, &self.next_server, self.config.connect_timeout, open).await?;
         lock(&self.channel_limit).watch(connection.close_reason.clone());
-        if self.topology.declare {
-            self.finish_in_time(&connection, self.topology.ensure(&connection)).await?;
-        }
         Ok(connection)
+    }
+
+    async fn examine_queue(&self, connection: &Connection) -> Result<Vec<Notice>> {
+        let examining = self.topology.examine_queue(connection);
+        self.finish_in_time(connection, examining).await.map(Vec::from_iter)
     }
 
     /// Runs a check or declaration of the exchange and the queue within the sink's `timeout`.
@@ -478,12 +495,23 @@ impl Sink for RabbitMq {
 
     /// Connects, and checks the configured exchange and queue. Publishes nothing.
     async fn check(&self) -> Result<()> {
-        self.examine().await.map(drop)
+        for notice in refuse_unsafe(self.examine().await?, &self.config.accept)? {
+            if notice.code == Some(crate::codes::RABBITMQ_TEMPORARY_QUEUE) {
+                let code = notice.code_id();
+                tracing::warn!(event = "rabbitmq_weak_setting", code, "{notice}");
+            }
+        }
+        Ok(())
     }
 
     async fn examine(&self) -> Result<Vec<Notice>> {
-        let connection = self.ensure_connection().await?;
-        let notices = self.finish_in_time(&connection, self.topology.ensure(&connection)).await?;
+        let connection = match self.ensure_connection().await {
+            Err(error) if error.is_unsafe_destination() => Arc::new(self.open_connection().await?),
+            connected => connected?,
+        };
+        let ensuring = self.topology.ensure(&connection);
+        let mut notices = self.finish_in_time(&connection, ensuring).await?;
+        notices.extend(self.examine_queue(&connection).await?);
         if self.topology.declare {
             self.finish_in_time(&connection, self.topology.compare_types(&connection)).await?;
         }

@@ -1,6 +1,7 @@
 //! Checks that the configured exchange and queue exist, and creates them if `declare` is set.
 //!
-//! Invariant: without `declare` nothing is created, and what exists is never changed.
+//! Invariant: without `declare` nothing is created, and what exists is never changed. A queue that
+//! the sink creates drops no message that a receiver has not acknowledged or rejected.
 
 use lapin::options::{ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
@@ -12,7 +13,12 @@ use crate::codes;
 use crate::config::{ExchangeType, QueueType, RabbitMqConfig};
 use crate::connect::Connection;
 use crate::encode::to_short_string;
-use crate::error::{is_other_type, topology_error};
+use crate::error::{find_difference, is_refusal, topology_error};
+
+/// How often a declared quorum queue delivers a message again before it drops it: in effect, for
+/// ever. RabbitMQ 4 has a default of 20. Its value for no limit, -1, would not do: RabbitMQ 3 reads
+/// that as 0, and a queue without a limit puts a returned message behind the later ones of its key.
+const DELIVERY_LIMIT: i64 = 1_000_000_000_000_000;
 
 /// The exchange and the queue that must exist.
 pub(crate) struct Topology {
@@ -49,6 +55,11 @@ enum Mode {
     Passive,
     /// Creates the exchange or queue, and fails if it exists with other arguments.
     Active,
+    /// Like `Active`, but with no argument other than the queue's type.
+    TypeOnly,
+    /// Always fails, because of an invalid argument, and so creates no queue. If the queue exists
+    /// and is not durable, or has auto-delete, the broker reports that instead.
+    Invalid,
 }
 
 impl Topology {
@@ -128,20 +139,69 @@ impl Topology {
         created.map_err(|failure| topology_error(&failure, &part.describe()))
     }
 
-    /// Reports an exchange or queue that is not durable, or not of the type in the settings. The
-    /// broker names only the first difference, so a wrong queue type may go unnoticed if another
-    /// argument differs too.
+    /// Returns a notice if the broker will delete the queue with its messages. Finds nothing if the
+    /// queue is missing, or if the user lacks the configure permission on it.
+    ///
+    /// # Errors
+    /// `Transient` if the broker gives no answer.
+    pub(crate) async fn examine_queue(&self, connection: &Connection) -> Result<Option<Notice>> {
+        let Some(name) = &self.queue else { return Ok(None) };
+        let part = Part::Queue(name);
+        let Err(failure) = self.declare_part(connection, part, Mode::Invalid).await else {
+            return Ok(None);
+        };
+        let risk = match find_difference(&failure) {
+            Some("durable") => "is not durable, so a restart of RabbitMQ deletes it",
+            Some("auto_delete") => "has auto-delete, so it ends with its last receiver",
+            _ if is_refusal(&failure) => return Ok(None),
+            _ => return Err(topology_error(&failure, &part.describe())),
+        };
+        let problem = format!("the queue {:?} {risk}", name.as_str());
+        Ok(Some(codes::RABBITMQ_TEMPORARY_QUEUE.notice(problem)))
+    }
+
+    /// Reports an exchange that is not durable, and an exchange or queue that is not of the type in
+    /// the settings. The broker names only the first difference, so a wrong queue type may go
+    /// unnoticed if the queue has arguments that the sink would not declare.
     pub(crate) async fn compare_types(&self, connection: &Connection) -> Result<()> {
         for part in self.list_parts() {
-            if let Err(failure) = self.declare_part(connection, part, Mode::Active).await
-                && is_other_type(&failure)
-            {
-                let text =
-                    format!("{} differs from the settings, and is used as it is", part.describe());
-                return Err(Error::transient(text).with_source(failure.to_string()));
+            let (modes, names): (&[Mode], &[&str]) = match part {
+                Part::Exchange(_) => (&[Mode::Active], &["type", "durable"]),
+                Part::Queue(_) => (&[Mode::Active, Mode::TypeOnly], &["x-queue-type"]),
+            };
+            for mode in modes {
+                let Err(failure) = self.declare_part(connection, part, *mode).await else { break };
+                if find_difference(&failure).is_some_and(|name| names.contains(&name)) {
+                    let part = part.describe();
+                    let text = format!("{part} differs from the settings, and is used as it is");
+                    return Err(Error::transient(text).with_source(failure.to_string()));
+                }
             }
         }
         Ok(())
+    }
+
+    fn build_queue_arguments(&self, mode: Mode) -> FieldTable {
+        let mut arguments = FieldTable::default();
+        let mut add = |name: &str, value| {
+            arguments.insert(name.into(), value);
+        };
+        let is_quorum = self.queue_type == QueueType::Quorum;
+        if is_quorum {
+            add("x-queue-type", AMQPValue::LongString("quorum".into()));
+        }
+        match mode {
+            Mode::Passive | Mode::TypeOnly => {}
+            Mode::Invalid => add("x-expires", AMQPValue::LongInt(0)),
+            Mode::Active => {
+                // If a policy limits the queue's length, the default is to drop its oldest events.
+                add("x-overflow", AMQPValue::LongString("reject-publish".into()));
+                if is_quorum {
+                    add("x-delivery-limit", AMQPValue::LongLongInt(DELIVERY_LIMIT));
+                }
+            }
+        }
+        arguments
     }
 
     fn list_parts(&self) -> Vec<Part<'_>> {
@@ -158,19 +218,17 @@ impl Topology {
     ) -> lapin::Result<()> {
         let channel = connection.open_channel().await?;
         let passive = mode == Mode::Passive;
-        let mut arguments = FieldTable::default();
         match part {
             Part::Exchange(name) => {
                 let options =
                     ExchangeDeclareOptions { passive, durable: true, ..Default::default() };
                 let kind = self.exchange_kind.clone();
-                channel.exchange_declare(name.clone(), kind, options, arguments).await?;
+                let none = FieldTable::default();
+                channel.exchange_declare(name.clone(), kind, options, none).await?;
             }
             Part::Queue(name) => {
                 let options = QueueDeclareOptions { passive, durable: true, ..Default::default() };
-                if self.queue_type == QueueType::Quorum {
-                    arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
-                }
+                let arguments = self.build_queue_arguments(mode);
                 channel.queue_declare(name.clone(), options, arguments).await?;
             }
         }

@@ -9,6 +9,7 @@ mod guide;
 mod hostile;
 mod proxy;
 mod routing;
+mod safety;
 mod streams;
 mod suite;
 mod templates;
