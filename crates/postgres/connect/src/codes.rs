@@ -154,10 +154,10 @@ postrider_core::codes! {
             "a migration changed a column that events are made of, and the relay waits"
             or "call adopt_table with a mapping that fits the table";
         Advice Warning ADOPTED_TIME_ZONE "adopted.time-zone"
-            "local times would give wrong event times and a wrong lag"
+            "Postrider cannot see the zone of the times in the table"
             or "call adopt_table with time_zone in the mapping";
         Advice Warning ADOPTED_KEY_TEXT "adopted.key-text"
-            "a changed setting would move keys to other partitions, which can lose events"
+            "changing a setting changes the keys, so that events can repeat, come late or be missed"
             or "give all sessions the same settings, such as TimeZone and DateStyle; or deliver \
                 all events, stop the relay, and call release_table and adopt_table";
         Advice Note ADOPTED_COLUMN_LIST "adopted.column-list"
@@ -168,8 +168,9 @@ postrider_core::codes! {
             or "transfer the object to the outbox's owner, or pass trust_owner => true";
         Advice Problem ADOPTED_DELETES "adopted.deletes" "the table grows without limit"
             or "remove the reported obstacle, or review it and call adopt_table again";
-        Advice Warning ADOPTED_COLUMNS "adopted.columns" "the feed can skip rows"
-            or "release the table, drop both added columns, and adopt it again";
+        Advice Problem ADOPTED_COLUMNS "adopted.columns"
+            "the columns that adopt_table added were changed, and the relay waits"
+            or "restore the definitions of postrider_xid and postrider_seq";
         Advice Warning ADOPTED_INDEX "adopted.index" "each read scans the whole table"
             or "create an index on the column that numbers the rows";
         Advice Note ADOPTED_LIMITS "adopted.limits"

@@ -221,7 +221,7 @@ pub const ROUTINE_PHRASES: &[(&str, &Code)] = &[
     ("which was adopted as outbox", codes::ADOPTED_REPLACED),
     ("no longer fits", codes::ADOPTED_MAPPING),
     ("are stopped: ", codes::ADOPTED_DELETES),
-    ("has no time zone and is read as UTC", codes::ADOPTED_TIME_ZONE),
+    ("has no time zone and ", codes::ADOPTED_TIME_ZONE),
     ("follows the settings of each session", codes::ADOPTED_KEY_TEXT),
     ("postrider_seq were changed", codes::ADOPTED_COLUMNS),
     ("has no index on", codes::ADOPTED_INDEX),

@@ -144,7 +144,9 @@ impl Mapping {
         let at = match given("created_at")? {
             Some(part @ FieldSource::Column { index, .. }) => match fit.column_type(&part) {
                 Some(Type::TIMESTAMPTZ) => TimestampSource::Zoned(index),
-                Some(Type::TIMESTAMP) => TimestampSource::Local(index),
+                Some(Type::TIMESTAMP) if self.0.get("time_zone") != Some(&Value::Null) => {
+                    TimestampSource::Local(index)
+                }
                 Some(Type::INT8) => TimestampSource::Millis(index),
                 _ => TimestampSource::Unknown,
             },

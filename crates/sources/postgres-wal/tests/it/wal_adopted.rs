@@ -39,6 +39,7 @@ on_both_versions! {
     the_types_of_columns_can_change_while_the_log_is_read
     a_catch_up_that_meets_a_rewritten_table_starts_again
     a_local_time_is_the_same_instant_from_the_log_and_from_the_table
+    a_local_time_of_an_unknown_zone_is_not_used
 }
 
 /// Debezium's columns, and a number that its event router does not need.
@@ -833,6 +834,20 @@ async fn a_local_time_is_the_same_instant_from_the_log_and_from_the_table(versio
     assert_eq!(Vec::from_iter(found), expected);
     assert_eq!(expected[0], 1_772_956_800_000, "2026-03-08 08:00 UTC");
     assert_eq!(sink.wal.counts().catch_ups, 1, "only the one at the start");
+}
+
+async fn a_local_time_of_an_unknown_zone_is_not_used(version: Version) {
+    let adopt = "ALTER TABLE app.outboxevent ADD created_at timestamp DEFAULT '2000-01-01';
+        SET timezone = 'Asia/Tokyo'; SELECT postrider.adopt_table('app.outboxevent', '{}', true)";
+    let (cluster, session) = adopt_table(version, adopt).await;
+    let mut sink = start_streaming_consumer(&cluster, &session).await;
+    let now = "SELECT floor(extract(epoch FROM now()) * 1000)::bigint";
+    let before: i64 = query_value(&session, now).await;
+    let row = "INSERT INTO app.outboxevent (aggregatetype, aggregateid, type, payload)
+        VALUES ('t', 'k', 'T', '')";
+    run(&session, row).await;
+    let records = read_records(&mut sink, 1).await;
+    assert!(records[0].appended_at.as_millis().cast_signed() >= before);
 }
 
 async fn a_catch_up_waits_while_row_security_hides_rows_of_the_own_outbox(version: Version) {

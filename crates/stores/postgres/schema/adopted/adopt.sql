@@ -174,8 +174,9 @@ $body$;
 --   "content_type" and "headers" each name a column; `{"value": "text"}` gives a constant instead.
 --   The defaults fit Debezium's outbox table. "number" names the column that orders the rows.
 --   `"delete": true` lets retention delete rows. "policy" names a row security policy that shows
---   Postrider every row. "time_zone" names the zone of a "created_at" of type `timestamp`; the
---   default is UTC.
+--   Postrider every row. "time_zone" names the zone of a "created_at" of type `timestamp`. With
+--   null, events get the time at which Postrider finds them instead. The default is UTC if the
+--   session is in UTC, and otherwise null.
 -- - `add_columns`: true adds the indexed columns postrider_xid and postrider_seq, and locks the
 --   table meanwhile. All guarantees of an outbox then hold, if writers lock each key themselves.
 --   With false, "number" must be filled from a sequence, and the guarantees are weaker: see
@@ -244,6 +245,15 @@ BEGIN
     adoption.memberships := '{}';
     adoption.mapping := coalesce(mapping, '{}');
     PERFORM {schema}.check_mapping(adoption.mapping);
+    -- Outside UTC, some drivers write local times and others UTC, so either guess could be hours
+    -- wrong. A table that is already read as UTC keeps its times.
+    IF NOT adoption.mapping ? 'time_zone' AND ({schema}.mapped_field(source, adoption.mapping,
+            'created_at', ARRAY['created_at'])).type = 'timestamp'::regtype
+        AND coalesce(existing.mapping ? 'time_zone', extract(timezone FROM now()) <> 0
+            OR extract(timezone FROM now() + interval '6 months') <> 0)
+    THEN
+        adoption.mapping := adoption.mapping || '{"time_zone": null}';
+    END IF;
     -- Several error messages advise calling adopt_table again. Warn a caller who does so and
     -- forgets to repeat the mapping.
     IF EXISTS (SELECT FROM jsonb_object_keys(existing.mapping) k WHERE adoption.mapping->k IS NULL)

@@ -23,7 +23,7 @@ BEGIN
                 HINT = 'The fields: ' || array_to_string(fields, ', ');
     END IF;
     -- Accept only named zones, because PostgreSQL would read "+02:00" as two hours west of UTC.
-    IF mapping ? 'time_zone' AND NOT EXISTS (SELECT FROM pg_timezone_names AS z
+    IF mapping->'time_zone' <> 'null' AND NOT EXISTS (SELECT FROM pg_timezone_names AS z
         WHERE z.name = mapping->>'time_zone')
     THEN
         RAISE EXCEPTION 'mapping: "time_zone" is %, which is not the name of a time zone',
@@ -126,7 +126,7 @@ BEGIN
     END LOOP;
     mapped := {schema}.mapped_field(source, adoption.mapping, 'created_at', ARRAY['created_at']);
     -- An event cannot hold an infinite time, or a year outside 1 to 9999, so such times become
-    -- NULL. postgres-wal applies the same bounds.
+    -- NULL, as do all local times if "time_zone" is null. postgres-wal applies the same rules.
     event_time := CASE WHEN mapped.expression IS NULL THEN 'NULL::timestamptz'
         WHEN mapped.type = 'timestamptz'::regtype
             THEN format('CASE WHEN %1$s >= %2$L AND %1$s < %3$L THEN %1$s END', mapped.expression,

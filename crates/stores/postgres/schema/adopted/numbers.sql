@@ -46,6 +46,7 @@ $body$;
 
 -- Raises PR010 if another table has taken the name of an adopted one. A rename alone is harmless.
 -- `numbers` names the sequence that the calling routine was made for; it must still be the table's.
+-- The columns that add_columns has added must still be defined as they were.
 CREATE OR REPLACE FUNCTION {schema}.check_table_name(outbox text, numbers text) RETURNS void
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
@@ -86,6 +87,20 @@ BEGIN
         RAISE EXCEPTION 'outbox "%" needs the sequence %, but table % has no such sequence;'
             ' restore the sequence''s previous name and schema',
             adoption.outbox, numbers, adopted_table USING ERRCODE = 'PR010';
+    END IF;
+    -- A tick would pass a row whose transaction id or number is missing, or was set by hand. While
+    -- no tick is made, such rows wait.
+    IF adoption.columns AND EXISTS (SELECT FROM pg_attribute AS x
+        JOIN pg_attribute AS s ON s.attrelid = x.attrelid AND s.attname = 'postrider_seq'
+        LEFT JOIN pg_attrdef AS d ON d.adrelid = x.attrelid AND d.adnum = x.attnum
+        WHERE x.attrelid = adopted_table AND x.attname = 'postrider_xid'
+            AND (replace(pg_get_expr(d.adbin, d.adrelid), '"', '') = 'pg_current_xact_id()'
+                AND x.attnotnull AND x.attnum < s.attnum AND s.attidentity = 'a') IS NOT TRUE)
+    THEN
+        RAISE EXCEPTION 'in %, the columns postrider_xid and postrider_seq were changed, so the'
+            ' feed could skip rows; restore them: postrider_xid comes first, with NOT NULL DEFAULT'
+            ' pg_current_xact_id(), and postrider_seq is GENERATED ALWAYS AS IDENTITY',
+            adopted_table USING ERRCODE = 'PR010';
     END IF;
 END
 $body$;

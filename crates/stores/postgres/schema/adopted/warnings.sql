@@ -26,15 +26,17 @@ BEGIN
     IF NOT FOUND THEN
         RETURN;
     END IF;
-    RETURN QUERY SELECT format('%s: column %I has no time zone and is read as UTC, so local times'
-        ' give wrong event times; name the writers'' zone, for example this session''s: SELECT'
-        ' %I.adopt_table(%L, %L, %L, %L)', adoption.source, c.attname, {schema_text}::text,
-        adoption.source,
+    RETURN QUERY SELECT format('%s: column %I has no time zone and %s; name the writers'' zone, for'
+        ' example this session''s: SELECT %I.adopt_table(%L, %L, %L, %L)', adoption.source,
+        c.attname, CASE WHEN adoption.mapping ? 'time_zone'
+            THEN 'is not used, so events get the time at which Postrider finds them'
+            ELSE 'is read as UTC, so local times give wrong event times' END,
+        {schema_text}::text, adoption.source,
         adoption.mapping || jsonb_build_object('time_zone', current_setting('timezone')),
         adoption.columns::text, adoption.outbox)
     FROM pg_attribute AS c WHERE c.attrelid = adopted AND c.atttypid = 'timestamp'::regtype
         AND c.attname = coalesce(adoption.mapping->>'created_at', 'created_at')
-        AND NOT adoption.mapping ? 'time_zone';
+        AND adoption.mapping->>'time_zone' IS NULL;
     RETURN QUERY SELECT format('%s: the column list of publication %I blocks changes to the type'
         ' of its columns; before such a change, run SELECT %I.publish_all_columns(%L, %L)',
         adoption.source, p.pubname, {schema_text}::text, adoption.outbox, p.pubname)
@@ -84,17 +86,7 @@ BEGIN
             ' the key first, for example with SELECT … FOR UPDATE on the row that the event is'
             ' about; Postrider does not lock keys in an adopted table';
     END IF;
-    IF adoption.columns AND NOT EXISTS (SELECT FROM pg_attribute x
-        JOIN pg_attrdef d ON d.adrelid = x.attrelid AND d.adnum = x.attnum
-        JOIN pg_attribute s ON s.attrelid = x.attrelid AND s.attname = 'postrider_seq'
-        WHERE x.attrelid = relation AND x.attname = 'postrider_xid'
-            AND pg_get_expr(d.adbin, d.adrelid) = 'pg_current_xact_id()' AND x.attnotnull
-            AND x.attnum < s.attnum AND s.attidentity = 'a')
-    THEN
-        RETURN NEXT adoption.source
-            || ': the columns postrider_xid and postrider_seq were changed, and'
-            ' events may be lost; release the table, drop both columns and adopt it again';
-    ELSIF NOT adoption.columns AND NOT by_log THEN
+    IF NOT adoption.columns AND NOT by_log THEN
         RETURN NEXT adoption.source
             || ' has no transaction ids: an open transaction that has written to'
             ' it delays all later events until it ends';

@@ -692,12 +692,6 @@ async fn a_mapping_can_be_changed_and_what_breaks_the_feed_is_named() {
     assert_eq!(record.event.headers().get("kind"), Some("order"));
     let warnings = store.adopted_warnings().await.expect("ask");
     assert_eq!(warnings.len(), 1, "{warnings:?}");
-    session
-        .batch_execute("ALTER TABLE app.outboxevent ALTER postrider_xid DROP DEFAULT")
-        .await
-        .expect("break");
-    let warnings = store.adopted_warnings().await.expect("ask");
-    assert!(warnings[1].contains("events may be lost"), "{warnings:?}");
     let options = || PostgresConfig::new(database.url()).outbox("outboxevent");
     session
         .batch_execute("ALTER SEQUENCE app.outboxevent_postrider_seq_seq CACHE 9")

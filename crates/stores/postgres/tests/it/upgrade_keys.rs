@@ -1,17 +1,20 @@
 //! An upgrade changes no key's text, whichever session reads or writes the table.
 
+use postrider_core::{Acquired, Checkpoints, Feed, Leases, PartitionId, Tally};
 use postrider_servers::postgres::{Database, Version};
 use postrider_store_postgres::{PostgresConfig, PostgresStore, schema_sql};
 use tokio_postgres::Client;
 
 use crate::roles::{Role, grant};
 use crate::support::{
-    Follower, create_database, on_both_versions, open_session, query_value, record,
+    Follower, TTL, consumer, create_database, group, on_both_versions, open_session, query_value,
+    record, relay_id,
 };
 use crate::upgrade::VERSION_12;
 
 on_both_versions! {
     every_reader_of_an_adopted_table_keeps_its_keys_and_partitions
+    a_changed_setting_makes_the_relay_read_pending_events_again
     a_fed_table_keeps_the_keys_of_its_writers
     rows_with_odd_headers_stay_events
     a_key_that_follows_the_search_path_stops_the_upgrade
@@ -106,6 +109,24 @@ async fn every_reader_of_an_adopted_table_keeps_its_keys_and_partitions(version:
     let fixed = list_keys(&admin, "box").await;
     assert_eq!(list_keys(&by_client, "box").await, fixed);
     assert!(fixed.iter().all(|key| key.contains("+00\",2026-01-02,")), "{fixed:?}");
+}
+
+async fn a_changed_setting_makes_the_relay_read_pending_events_again(version: Version) {
+    let (database, admin) = create_version_12(version).await;
+    run(&admin, ADOPT).await;
+    let store = open(&database, "box").await;
+    let partition = PartitionId::numbered(0, 8);
+    let acquired = store.acquire(&group(), &partition, &relay_id("relay"), TTL).await;
+    let Ok(Acquired::Held(lease)) = acquired else { panic!("not granted: {acquired:?}") };
+    let head = store.head(&partition).await.expect("a tick");
+    store.advance(&lease, &consumer("sink"), &head, Tally::default()).await.expect("advance");
+    run(&admin, "INSERT INTO box (key) SELECT key FROM box").await;
+    let rewinds = "SELECT EXISTS (SELECT FROM postrider.rewind)";
+    list_keys(&admin, "box").await;
+    assert!(!query_value::<bool>(&admin, rewinds).await);
+    run(&admin, "SET timezone = 'Asia/Tokyo'").await;
+    list_keys(&admin, "box").await;
+    assert!(query_value::<bool>(&admin, rewinds).await);
 }
 
 async fn a_fed_table_keeps_the_keys_of_its_writers(version: Version) {
