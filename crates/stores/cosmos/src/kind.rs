@@ -262,6 +262,14 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_busy_account_is_asked_for_its_settings_again() {
+        let account = start_account();
+        let fault = r#"{"operation": "account", "answer": {"status": 503}}"#;
+        account.add_fault(fault).expect("a fault");
+        assert_eq!(open_store(&account).await.inner.account_warning, None);
+    }
+
+    #[tokio::test]
     async fn an_account_whose_settings_were_checked_gets_no_warning() {
         let account = start_account();
         let advice =

@@ -1,9 +1,8 @@
 //! Checks that an account's settings keep leases safe: one write region, and a consistency level of
 //! Session or stronger.
 //!
-//! Invariant: an account is refused only for what its settings say. If the settings can't be read,
-//! the store opens with a warning: an identity may have access to the containers but not to the
-//! account.
+//! Invariant: the store opens unchecked only if the service refuses to show the settings. An
+//! identity may have access to the containers but not to the account.
 //!
 //! The SDK reads the same settings but does not expose them, so this file sends its own request.
 
@@ -29,6 +28,16 @@ const MAX_BODY_BYTES: usize = 1 << 20;
 /// The consistency levels at which a relay that takes over may not see its predecessor's writes.
 const TOO_WEAK: [&str; 2] = ["Eventual", "ConsistentPrefix"];
 
+/// The result of a check that found nothing wrong.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AccountCheck {
+    Passed,
+    /// The service refuses to show the settings.
+    Denied,
+    /// The request failed for a reason that may pass, such as a timeout.
+    Unanswered,
+}
+
 /// Returns the warning for an account whose settings could not be read.
 pub(crate) fn describe_unchecked() -> Notice {
     let problem = "the account's settings could not be read, so its consistency and multi-region \
@@ -39,14 +48,21 @@ pub(crate) fn describe_unchecked() -> Notice {
 }
 
 /// Refuses an account in which two relays could both hold a lease, or could read outdated data.
-/// Returns `false` if the settings could not be read.
 ///
 /// # Errors
 /// `Permanent`, with the remedy; `Transient` for a response longer than 1 MiB.
-pub(crate) async fn check(config: &CosmosConfig, token: Option<AccessToken>) -> Result<bool> {
-    match tokio::time::timeout(READ_TIMEOUT, read(config, token)).await.unwrap_or(Ok(None))? {
-        Some(account) => check_account(&account).map(|()| true),
-        None => Ok(false),
+pub(crate) async fn check(
+    config: &CosmosConfig,
+    token: Option<AccessToken>,
+) -> Result<AccountCheck> {
+    let answer = tokio::time::timeout(READ_TIMEOUT, read(config, token)).await;
+    match answer.unwrap_or(Ok(None))? {
+        Some((200, body)) => match serde_json::from_slice(&body) {
+            Ok(account) => check_account(&account).map(|()| AccountCheck::Passed),
+            Err(_) => Ok(AccountCheck::Unanswered),
+        },
+        None | Some((408 | 429 | 500.., _)) => Ok(AccountCheck::Unanswered),
+        Some(_) => Ok(AccountCheck::Denied),
     }
 }
 
@@ -69,11 +85,11 @@ fn check_account(account: &Value) -> Result<()> {
     }
 }
 
-/// Returns the account's settings, if they can be read.
+/// Asks for the account's settings, and returns the response's status and body, if one comes.
 ///
 /// # Errors
 /// `Transient` for an oversized response. The SDK would read the same response without a limit.
-async fn read(config: &CosmosConfig, token: Option<AccessToken>) -> Result<Option<Value>> {
+async fn read(config: &CosmosConfig, token: Option<AccessToken>) -> Result<Option<(u16, Vec<u8>)>> {
     let Some(response) = request_settings(config, token).await else { return Ok(None) };
     let (status, _, mut parts) = response.deconstruct();
     let mut body = Vec::new();
@@ -86,7 +102,7 @@ async fn read(config: &CosmosConfig, token: Option<AccessToken>) -> Result<Optio
         }
         body.extend_from_slice(&part);
     }
-    Ok(if u16::from(status) == 200 { serde_json::from_slice(&body).ok() } else { None })
+    Ok(Some((status.into(), body)))
 }
 
 async fn request_settings(

@@ -12,7 +12,7 @@ use azure_data_cosmos::options::Region;
 use azure_data_cosmos::{AccountEndpoint, AccountReference, CosmosClient, RoutingStrategy};
 use postrider_core::{Error, Notice, Result};
 
-use crate::client::account;
+use crate::client::account::{self, AccountCheck};
 use crate::client::charge::ChargeObserver;
 use crate::client::entra::{SdkCredential, ensure_credential};
 use crate::client::health::AccountHealth;
@@ -35,7 +35,7 @@ pub(crate) async fn open(
         Some(credential) => Some(credential.token().await?),
         None => None,
     };
-    let is_checked = account::check(config, token).await?;
+    let mut checked = account::check(config, token.clone()).await?;
     let containers = find_containers(create_client(config, health).await?, config).await?;
     let read = sdk::read_properties(&containers.documents).await;
     let properties = read.map_err(map_error("read the container's settings"))?;
@@ -46,8 +46,14 @@ pub(crate) async fn open(
     };
     check_key(&config.container, &properties, &config.parse_key_layout()?, remedy)?;
     check_leases(config, &containers.leases).await?;
-    // The warning comes last, so that an unreachable account is reported only by its error.
-    let warning = (!is_checked).then(account::describe_unchecked);
+    // This comes last, so that an unreachable account is reported by the SDK's clearer error.
+    if checked == AccountCheck::Unanswered {
+        checked = account::check(config, token).await?;
+    }
+    if checked == AccountCheck::Unanswered {
+        return Err(Error::transient("read the account's settings: the service did not send them"));
+    }
+    let warning = (checked == AccountCheck::Denied).then(account::describe_unchecked);
     if let Some(warning) = &warning {
         tracing::warn!(event = "cosmos_account_check_skipped", "{warning}");
     }
