@@ -32,14 +32,16 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 fn main() -> ExitCode {
     postrider_host::build::set_commit(env!("BUILT_FROM_COMMIT"));
     let cli = args::parse();
-    match run(cli) {
+    let code = match run(cli) {
         Ok(code) => code,
         Err(error) if output::is_reader_gone(&error) => ExitCode::SUCCESS,
         Err(error) => {
             report::report_error(&error);
             exit::to_exit_number(&error).into()
         }
-    }
+    };
+    logging::flush();
+    code
 }
 
 fn run(cli: args::Cli) -> anyhow::Result<ExitCode> {
@@ -48,10 +50,11 @@ fn run(cli: args::Cli) -> anyhow::Result<ExitCode> {
     if !matches!(cli.command, args::Command::Config(args::ConfigCommand::New(_))) {
         platform::restrict_new_files();
     }
-    if matches!(cli.command, args::Command::Run(_) | args::Command::Serve(_))
-        && let Some(format) = find_log_format(&cli.global.config)
-    {
-        logging::set_error_format(&format);
+    if matches!(cli.command, args::Command::Run(_) | args::Command::Serve(_)) {
+        logging::never_block();
+        if let Some(format) = find_log_format(&cli.global.config) {
+            logging::set_error_format(&format);
+        }
     }
     // Some builds link two crypto providers, and rustls then needs an explicit choice. An error
     // means that a provider is installed already.

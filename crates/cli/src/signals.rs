@@ -48,6 +48,7 @@ pub(crate) fn stop_token(tasks: &mut JoinSet<()>) -> Result<CancellationToken> {
             signal = name,
             "received a second signal; exiting without waiting for the drain"
         );
+        postrider_telemetry::logging::flush();
         std::process::exit(i32::from(INTERRUPTED));
     });
     Ok(stop)

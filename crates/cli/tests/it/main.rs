@@ -134,6 +134,8 @@ mod tls;
 mod tls_listener;
 #[cfg(all(unix, feature = "otlp"))]
 mod traces;
+#[cfg(unix)]
+mod unread_log;
 mod usage;
 #[cfg(all(unix, feature = "postgres"))]
 mod verify;

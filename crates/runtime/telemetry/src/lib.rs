@@ -7,4 +7,5 @@ mod otlp;
 mod owner;
 mod platform;
 mod repeats;
+mod spool;
 mod stderr;

@@ -3,6 +3,7 @@
 //! Invariant: logs never go to standard output, which carries the command's result. One log event
 //! is one line, without control characters from its fields.
 
+use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{IsTerminal, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,7 +21,8 @@ use tracing_subscriber::{EnvFilter, Layer, Registry, reload};
 
 use crate::metrics::Metrics;
 use crate::owner::{OwnerLayer, WithOwner};
-use crate::stderr::Stderr;
+pub use crate::stderr::flush;
+use crate::stderr::{Stderr, start_spool};
 
 #[cfg(feature = "otlp")]
 use crate::otlp::Exporters;
@@ -69,10 +71,11 @@ impl Tracing {
         let _ = metrics;
     }
 
-    /// Flushes the exporters. Blocks for a few seconds at most.
+    /// Flushes the exporters and the log. Blocks for a few seconds at most.
     pub fn finish(&self) {
         #[cfg(feature = "otlp")]
         self.exporters.finish();
+        flush();
     }
 }
 
@@ -127,6 +130,8 @@ pub fn set_error_format(format: &LogFormat) {
 /// Writes the error that ends a command: as one line if the log is JSON, and otherwise as `text`,
 /// which must be escaped and end with a line break.
 pub fn report_error(error: &anyhow::Error, text: &str) {
+    // A reader who is behind must not miss this line among the dropped ones.
+    flush();
     if !HAS_JSON_ERRORS.load(Ordering::Relaxed) {
         let _ = Stderr::new(&LogFormat::Text).write_all(text.as_bytes());
         return;
@@ -151,11 +156,44 @@ fn build_filter(level: &str) -> Result<EnvFilter> {
     EnvFilter::builder().parse(&directives).context("read the log level")
 }
 
-/// Sets the process up to log and trace. Call once.
+/// Makes sure that neither an error's report nor a panic's waits long for the reader of standard
+/// error, even before [`start`]. It replaces the panic hook, so only a binary should call it.
+pub fn never_block() {
+    start_spool();
+    std::panic::set_hook(Box::new(|panic| {
+        let thread = std::thread::current();
+        let mut text = format!("thread '{}' {panic}\n", thread.name().unwrap_or("<unnamed>"));
+        let backtrace = Backtrace::capture();
+        if backtrace.status() == BacktraceStatus::Captured {
+            text += &format!("stack backtrace:\n{backtrace}");
+        }
+        let _ = Stderr::new(&LogFormat::Text).write_all(text.as_bytes());
+        // The process may end with this panic.
+        flush();
+    }));
+}
+
+/// Sets the process up to log and trace. Call once, and call [`Tracing::finish`] before the process
+/// exits. If nobody reads standard error, lines are dropped and counted, so that logging never
+/// stops the process.
 ///
 /// # Errors
 /// When `POSTRIDER_LOG` is not a level, or the exporter can't be created.
 pub fn start(log: &LogConfig, trace: Option<&TraceConfig>) -> Result<Tracing> {
+    start_spool();
+    install(log, trace)
+}
+
+/// Sets a short command up to log its warnings. Each line waits for its reader, so that it keeps
+/// its place among the command's output.
+///
+/// # Errors
+/// When `POSTRIDER_LOG` is not a level.
+pub fn start_quiet() -> Result<Tracing> {
+    install(&quiet_config(), None)
+}
+
+fn install(log: &LogConfig, trace: Option<&TraceConfig>) -> Result<Tracing> {
     let (filter, handle) = reload::Layer::new(build_filter(&log.level)?);
     set_error_format(&log.format);
     let lines = build_lines(&log.format);

@@ -1,13 +1,55 @@
 //! Writes log lines to standard error, with their priority if systemd's journal reads them.
+//!
+//! # Metrics
+//!
+//! - `postrider_log_lines_dropped_total`: log lines that were dropped because nobody read standard
+//!   error
 
 use std::io::{self, Write};
+use std::sync::{Arc, OnceLock};
 
 use postrider_adapter::text::escape_json;
 use postrider_host::config::LogFormat;
 use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;
 
-use crate::platform::identify_stderr;
+use crate::platform::{identify_stderr, is_stderr_a_file};
+use crate::spool::{OnDrop, Spool};
+
+/// The spool that all lines go through. Without one, each caller writes its own lines.
+static SPOOL: OnceLock<Option<Arc<Spool>>> = OnceLock::new();
+
+/// Makes sure that no later line waits long for a reader. A file has no reader to wait for, and
+/// gets every line.
+pub(crate) fn start_spool() {
+    let on_drop = OnDrop { count: || count_dropped(1), report: report_dropped };
+    let start = || Spool::start(io::stderr(), on_drop).ok();
+    SPOOL.get_or_init(|| if is_stderr_a_file() { None } else { start() });
+}
+
+fn find_spool() -> Option<&'static Spool> {
+    SPOOL.get()?.as_deref()
+}
+
+/// Waits until all log lines are written, but only a few seconds if nobody reads them. Call it
+/// before the process exits.
+pub fn flush() {
+    if let Some(spool) = find_spool() {
+        spool.flush();
+    }
+}
+
+pub(crate) fn count_dropped(lines: u64) {
+    metrics::counter!("postrider_log_lines_dropped_total").increment(lines);
+}
+
+fn report_dropped(lines: u64) {
+    tracing::error!(
+        event = "log_lines_dropped",
+        lines,
+        "log lines are missing here, because standard error was not read in time"
+    );
+}
 
 /// Standard error, for lines of one level. Each call of `write` must carry whole lines.
 #[derive(Clone, Copy)]
@@ -59,11 +101,14 @@ impl Write for Stderr {
         if self.is_json {
             lines = escape_json(&lines).into_owned();
         }
-        io::stderr().write_all(lines.as_bytes())?;
+        match find_spool() {
+            Some(spool) => spool.push(lines),
+            None => io::stderr().write_all(lines.as_bytes())?,
+        }
         Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        io::stderr().flush()
+        Ok(())
     }
 }

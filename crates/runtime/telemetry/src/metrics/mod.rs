@@ -33,7 +33,7 @@ pub fn install() -> Result<Metrics> {
     metrics::gauge!("postrider_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
     let commit = postrider_host::build::commit();
     metrics::gauge!("postrider_build_commit_info", "commit" => commit).set(1.0);
-
+    crate::stderr::count_dropped(0);
     Ok(all)
 }
 
