@@ -198,8 +198,8 @@ impl Admin {
     }
 
     /// Waits for the coordinators of groups and transactions. The first request makes their topics.
-    pub(super) fn wait_until_serving(&self) -> Result<()> {
-        for kind in [0, 1] {
+    pub(super) fn wait_until_serving(&self, has_transactions: bool) -> Result<()> {
+        for kind in 0..=i8::from(has_transactions) {
             let request = Request::new(FIND_COORDINATOR, 1).text("any").i8(kind);
             self.send_until_done("find a coordinator", &request, Response::i16)?;
         }

@@ -7,7 +7,9 @@ use std::net::SocketAddr;
 
 use super::admin::Admin;
 use super::node::{CLASS_ARCHIVE, Node, locate_installation};
-use super::settings::{FOR_TOKENS, Listeners, Logins, Options, format_properties};
+use super::settings::{
+    FOR_TOKENS, Listeners, Logins, Options, WITHOUT_TRANSACTIONS, format_properties,
+};
 use crate::error::{Error, Result};
 use crate::platform::Signal;
 use crate::{certificate, programs};
@@ -31,6 +33,7 @@ pub(super) const QUICK_COMPILER: &str = "-XX:TieredStopAtLevel=1";
 pub struct Kafka {
     nodes: Vec<Node>,
     logins: Option<Logins>,
+    has_transactions: bool,
 }
 
 impl Kafka {
@@ -98,7 +101,7 @@ impl Kafka {
             }
             nodes.push(node);
         }
-        Ok(Self { nodes, logins })
+        Ok(Self { nodes, logins, has_transactions: options.settings != WITHOUT_TRANSACTIONS })
     }
 
     /// Starts the nodes that are down, with what they have stored.
@@ -112,7 +115,7 @@ impl Kafka {
         }
         self.nodes.iter_mut().try_for_each(Node::spawn)?;
         self.nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
-        self.admin().wait_until_serving()
+        self.admin().wait_until_serving(self.has_transactions)
     }
 
     /// Stops a node cleanly. It hands its partitions over first. Nodes count from 0.

@@ -19,5 +19,7 @@ pub use cluster::Kafka;
 pub use install::{install, is_installed};
 #[cfg(feature = "proxy")]
 pub use proxy::KafkaProxy;
-pub use settings::{Logins, NEWEST, Options, PLAIN_PASSWORD, PLAIN_USER, RELEASES};
+pub use settings::{
+    Logins, NEWEST, Options, PLAIN_PASSWORD, PLAIN_USER, RELEASES, WITHOUT_TRANSACTIONS,
+};
 pub use shared::{SharedBroker, Tenant};

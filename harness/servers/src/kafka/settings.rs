@@ -52,6 +52,9 @@ listener.name.sasl.oauthbearer.sasl.jaas.config=\
 org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule required;
 ";
 
+/// As [`Options::settings`]: Kafka's own default, with which one node cannot start transactions.
+pub const WITHOUT_TRANSACTIONS: &str = "transaction.state.log.replication.factor=3";
+
 /// How a cluster is started.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {

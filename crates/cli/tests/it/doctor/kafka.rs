@@ -94,7 +94,7 @@ fn expect_refusal(installation: &Installation, code: &str, words: &[&str]) {
 #[test]
 #[ignore = "slow, needs: kafka"]
 fn a_single_broker_with_kafkas_defaults_gets_both_remedies() {
-    let settings = "transaction.state.log.replication.factor=3";
+    let settings = postrider_servers::kafka::WITHOUT_TRANSACTIONS;
     let cluster = Kafka::launch(&Options { settings, ..Options::default() }).expect("started");
     let broker = Tenant::join(&cluster);
     let sink = describe_sink(broker.address, &create_topic(&broker, "orders"));
