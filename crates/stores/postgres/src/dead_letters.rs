@@ -100,6 +100,10 @@ const BLOCKING: &str = "SELECT count(*) FROM {schema}.dead_letter AS d
 /// It returns at most `$3` letters and `$4` bytes of payloads and headers, but always the first
 /// letter. The sizes are known without reading the payloads.
 ///
+/// The table can fill within seconds, and until it is analysed, the planner would answer a join
+/// with a scan for each letter. So each key's first parked letter comes from a map that is built
+/// once, and its first unskipped letter from one forced index lookup.
+///
 /// During a catch-up, no letter of the partition `wal` is returned. The checkpoint is then already
 /// at the catch-up's end, so it is beyond letters whose events the catch-up has yet to read. After
 /// a dump was restored into another cluster, older letters have the old cluster's id in the first 8
@@ -119,12 +123,16 @@ const RELEASED: &str = concat!(
                         AND (d.position <= c.position OR $2 = 'wal'
                             AND substr(d.position, 1, 8) <> substr(c.position, 1, 8))
                         AND NOT {is_catching_up})
-                AND NOT EXISTS (SELECT FROM {schema}.dead_letter AS p
-                    WHERE p.outbox = {outbox_text} AND p.consumer = $1 AND p.partition = $2
-                        AND p.key = d.key AND p.state = 'parked' AND p.number < d.number)
-                AND NOT EXISTS (SELECT FROM {schema}.dead_letter AS e
-                    WHERE e.outbox = {outbox_text} AND e.consumer = $1 AND e.partition = $2
-                        AND e.key = d.key AND e.state <> 'skipped' AND e.number <= $5)
+                AND coalesce(d.number < ((SELECT jsonb_object_agg(p.key, p.number)
+                    FROM (SELECT p.key, min(p.number) AS number FROM {schema}.dead_letter AS p
+                        WHERE p.outbox = {outbox_text} AND p.consumer = $1 AND p.partition = $2
+                            AND p.state = 'parked' AND p.key IS NOT NULL
+                        GROUP BY p.key) AS p) ->> d.key)::bigint, true)
+                AND ($5 = 0 OR $5 < (SELECT e.number FROM {schema}.dead_letter AS e
+                    WHERE (e.outbox, e.consumer, e.partition, e.key, e.number)
+                            > ({outbox_text}, $1, $2, d.key, 0)
+                        AND e.state <> 'skipped'
+                    ORDER BY e.outbox, e.consumer, e.partition, e.key, e.number LIMIT 1))
             ORDER BY d.number LIMIT $3) AS f) AS page
     JOIN {schema}.dead_letter AS d ON d.number = page.number
     WHERE page.total <= $4 OR page.total = page.bytes

@@ -16,6 +16,7 @@ on_both_versions! {
     counting_at_the_head_reads_no_old_rows
     a_long_backlog_is_estimated_and_not_read
     a_key_with_many_letters_costs_one_look
+    a_page_of_released_letters_costs_no_scan_for_each_letter
 }
 
 const SINK: &str = "sink";
@@ -261,4 +262,28 @@ async fn a_key_with_many_letters_costs_one_look(version: Version) {
         let looked = looked.await;
         assert!(looked < 5_000, "{looked} rows, analysed: {analyse}");
     }
+}
+
+/// A stop can store thousands of a busy key's events in a table that was never analysed.
+async fn a_page_of_released_letters_costs_no_scan_for_each_letter(version: Version) {
+    let fixture = Fixture::new(version, 1).await;
+    let client = fixture.connect().await;
+    let letters = "ALTER TABLE postrider.dead_letter SET (autovacuum_enabled = false);
+        INSERT INTO postrider.dead_letter (outbox, consumer, partition, position, state, reason,
+            attempts, appended_ms, id, key, topic, type, content_type, payload)
+        SELECT 'outbox', 'sink', '0/1', int8send(1) || int8send(i), 'waiting', 'waits', 0, 0,
+            gen_random_uuid(), CASE WHEN i = 1 THEN 'first' ELSE 'hot' END, 't', 'T', 'a/b', ''
+        FROM generate_series(1, 3000) AS i;
+        INSERT INTO postrider.checkpoint (outbox, consumer, partition, position)
+        VALUES ('outbox', 'sink', '0/1', int8send(2) || int8send(0))";
+    client.batch_execute(letters).await.expect("inserted");
+    let looked = count_rows_read_in(&client, "dead_letter", async {
+        let limit = BatchLimit { records: 256, bytes: 1 << 20 };
+        for after in [None, Some(DeadLetterId::new(1))] {
+            let page = fixture.store.released(&consumer(SINK), &p(0, 1), after, limit).await;
+            assert_eq!(page.expect("readable").len(), 256);
+        }
+    });
+    let looked = looked.await;
+    assert!(looked < 100_000, "{looked} rows");
 }
