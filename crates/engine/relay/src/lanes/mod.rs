@@ -1,8 +1,8 @@
 //! Lanes: one queue of events for each key. At most one call at a time carries events of a lane.
 //!
 //! Invariant: a lane's events leave from its front, in order. While a call carries events of a
-//! lane, the lane is not ready for another call. Among the ready lanes whose first event was not tried
-//! yet, the lane with the oldest first event goes first, so that the checkpoint follows closely.
+//! lane, the lane is not ready for another call. Among the ready lanes whose first event was not
+//! tried yet, the oldest goes first, so that the checkpoint follows closely.
 
 mod attempts;
 mod item;
