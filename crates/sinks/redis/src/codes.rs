@@ -20,16 +20,17 @@ postrider_core::codes! {
             "the sink can add events only to a Redis key of type stream"
             or "rename or delete the Redis key, or set `stream` to another one";
         Safety Problem REDIS_PERSISTENCE "redis.persistence" "a restart loses confirmed events"
-            => "run CONFIG SET appendonly yes, and add the same setting to redis.conf";
+            or "run CONFIG SET appendonly yes and CONFIG SET appendfsync always, and only then add \
+                the same settings to redis.conf";
         Safety Problem REDIS_FSYNC "redis.fsync" "a power cut loses confirmed events"
-            => "run CONFIG SET appendfsync always, and add the same setting to redis.conf";
+            or "run CONFIG SET appendfsync always, and add the same setting to redis.conf";
         Safety Problem REDIS_REWRITE "redis.rewrite"
             "a power cut while Redis rewrites its append-only file loses confirmed events"
-            => "run CONFIG SET no-appendfsync-on-rewrite no, and add the same setting to \
+            or "run CONFIG SET no-appendfsync-on-rewrite no, and add the same setting to \
                 redis.conf";
         Safety Problem REDIS_EVICTION "redis.eviction"
             "when its memory is full, Redis evicts whole streams"
-            => "run CONFIG SET maxmemory-policy noeviction, and add the same setting to redis.conf";
+            or "run CONFIG SET maxmemory-policy noeviction, and add the same setting to redis.conf";
         Safety Problem REDIS_PROMOTION "redis.promotion"
             "a replica can become the primary without events that were confirmed"
             or "grant the login +wait; with Sentinel, set `sentinel_master`";
@@ -41,7 +42,7 @@ postrider_core::codes! {
             or "set `min_replicas` to the number of replicas";
         Advice Warning REDIS_DUPLICATES "redis.duplicates"
             "when its memory is full, Redis evicts the Redis keys that detect duplicates"
-            => "run CONFIG SET maxmemory-policy noeviction, and add the same setting to redis.conf";
+            or "run CONFIG SET maxmemory-policy noeviction, and add the same setting to redis.conf";
         Optional Note REDIS_UNCHECKED "redis.unchecked"
             "the sink cannot see whether a crash loses confirmed events"
             => "make sure that the server has appendonly yes and appendfsync always, or grant \

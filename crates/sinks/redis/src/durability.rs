@@ -54,7 +54,7 @@ impl Durability {
             return None;
         };
         let text = format!("maxmemory-policy is {policy}: when memory is low, the server {result}");
-        Some(code.notice(text).with_remedy("set maxmemory-policy noeviction"))
+        Some(code.notice(text).with_remedy(code.remedy))
     }
 
     /// Returns a note if the server hides a setting that decides about a crash.
@@ -85,7 +85,7 @@ impl Durability {
             } else if self.is_service("Amazon ElastiCache") {
                 ("is off", "add a replica, and let the sink wait for it")
             } else {
-                ("is off", "set appendonly yes and appendfsync always")
+                ("is off", codes::REDIS_PERSISTENCE.remedy)
             };
             let text = format!(
                 "appendonly {state}: confirmed events are lost if the server stops before its \
@@ -102,12 +102,12 @@ impl Durability {
                 "appendfsync is {other}, and the sink waits for no replica: if the server's \
                  machine crashes, the latest confirmed events are lost"
             );
-            findings.push(codes::REDIS_FSYNC.notice(text).with_remedy("set appendfsync always"));
+            findings.push(codes::REDIS_FSYNC.notice(text).with_remedy(codes::REDIS_FSYNC.remedy));
         }
         if self.settings.get("no-appendfsync-on-rewrite").is_some_and(|value| value == "yes") {
             let text = "no-appendfsync-on-rewrite is yes: the server does not sync during a log \
                         rewrite or a snapshot, so a machine crash can lose confirmed events";
-            let remedy = "set no-appendfsync-on-rewrite no";
+            let remedy = codes::REDIS_REWRITE.remedy;
             findings.push(codes::REDIS_REWRITE.notice(text).with_remedy(remedy));
         }
         findings
