@@ -10,13 +10,13 @@ postrider_core::codes! {
         Connect Problem NATS_NO_ACK "nats.no-ack" "no event is ever confirmed"
             or "turn the stream's no_ack off";
         Safety Problem NATS_STORAGE "nats.storage" "confirmed events are lost when the server stops"
-            or "use file storage with the default persist_mode";
+            or "use file storage with the default persist_mode, in a new stream";
         Safety Problem NATS_DISCARD "nats.discard"
             "a full stream loses events instead of making the relay wait"
             or "set discard = new on the stream";
         Safety Problem NATS_RETENTION "nats.retention"
             "the stream drops the events that no consumer wants"
-            or "create the consumers first, or set retention = limits";
+            or "create durable consumers first, or set retention = limits";
         Advice Warning NATS_DUPLICATE_WINDOW "nats.duplicate-window"
             "the stream stores an event twice if a retry comes late"
             or "make duplicate_window longer than the retries and the longest outage";

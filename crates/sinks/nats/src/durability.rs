@@ -12,7 +12,7 @@ use crate::subjects::has_overlap;
 /// The most consumers whose filters are read. The answer takes about a kilobyte for each, and must
 /// stay far below the limit for a message.
 const MAX_CONSUMERS: usize = 128;
-const CREATE_CONSUMERS: &str = "create the consumers first, or set retention = limits";
+const CREATE_CONSUMERS: &str = "create durable consumers first, or set retention = limits";
 
 /// What decides whether a stream keeps an event.
 pub(crate) struct Durability {
@@ -21,7 +21,7 @@ pub(crate) struct Durability {
     pub(crate) subjects: Vec<String>,
     /// The findings that concern every subject.
     pub(crate) findings: Vec<Notice>,
-    /// The consumers' filters, if the stream is known to keep only what one of them matches.
+    /// The durable consumers' filters, if the stream is known to keep only what one of them matches.
     pub(crate) interest: Option<Vec<String>>,
 }
 
@@ -44,8 +44,8 @@ impl Durability {
             return None;
         }
         let notice = codes::NATS_RETENTION.notice(format!(
-            "the stream has interest retention and no consumer for {filter}, so it discards these \
-             events after confirming them"
+            "the stream has interest retention and no durable consumer for {filter}, so it \
+             discards these events after confirming them"
         ));
         Some(name_stream(notice.with_remedy(CREATE_CONSUMERS), &self.name))
     }
@@ -77,7 +77,9 @@ pub(crate) async fn fetch_interest(
     let operation = format!("CONSUMER.LIST.{name}");
     let list: ConsumerList = connection.call_api(&operation, Bytes::new()).await?;
     let mut filters = Vec::new();
-    for consumer in list.consumers.into_iter().flatten().map(|consumer| consumer.config) {
+    let consumers = list.consumers.into_iter().flatten().map(|consumer| consumer.config);
+    // An ephemeral consumer ends with its client, and takes its unread events along.
+    for consumer in consumers.filter(|consumer| !consumer.durable_name.is_empty()) {
         if consumer.filter_subject.is_empty() && consumer.filter_subjects.is_empty() {
             return Ok(None);
         }
@@ -104,12 +106,14 @@ fn list_findings(info: &StreamInfo) -> Vec<Notice> {
     if config.storage == "memory" {
         let problem = "the stream uses memory storage, so confirmed events are lost when the \
                        server stops";
-        findings.push(codes::NATS_STORAGE.notice(problem).with_remedy("use file storage"));
+        let remedy = "use file storage, in a new stream";
+        findings.push(codes::NATS_STORAGE.notice(problem).with_remedy(remedy));
     }
     if config.persist_mode == "async" {
         let problem = "persist_mode is async: events are confirmed before they are stored, so a \
                        server crash can lose the latest ones";
-        findings.push(codes::NATS_STORAGE.notice(problem).with_remedy("use the default mode"));
+        let remedy = "use the default mode, in a new stream";
+        findings.push(codes::NATS_STORAGE.notice(problem).with_remedy(remedy));
     }
     // A single leaf node reports its own name as that of a cluster.
     let cluster = info.cluster.as_ref();
@@ -125,7 +129,8 @@ fn list_findings(info: &StreamInfo) -> Vec<Notice> {
 /// Returns a finding for each limit at which the stream drops its oldest events.
 fn advise_on_limits(config: &StreamConfig) -> Vec<Notice> {
     let refuses = config.discard == "new";
-    let per_subject = "set discard = new and discard_new_per_subject = true";
+    let per_subject = "remove this limit, or set discard = new and discard_new_per_subject = true \
+                       to make a full subject wait";
     let refuses_per_subject = refuses && config.discard_new_per_subject;
     let limits = [
         ("max_msgs", config.max_msgs, refuses, "set discard = new"),

@@ -134,6 +134,7 @@ pub(crate) struct ConsumerInfo {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct ConsumerConfig {
+    pub(crate) durable_name: String,
     pub(crate) filter_subject: String,
     pub(crate) filter_subjects: Vec<String>,
 }

@@ -158,6 +158,10 @@ async fn with_interest_retention_each_subject_needs_a_consumer() {
             stream.create_consumer(consumer).await.expect("a consumer");
         };
         subscribe("orders").await;
+        // An ephemeral consumer of every subject keeps no event for a receiver that is away.
+        let inactive_threshold = Duration::from_secs(600);
+        let ephemeral = pull::Config { inactive_threshold, ..Default::default() };
+        stream.create_consumer(ephemeral).await.expect("a consumer");
         let sinks = [sink(&configure(&server)), sink(&configure(&server).stream(STREAM))];
         for sink in &sinks {
             sink.check().await.expect("some subjects are kept");
