@@ -52,7 +52,8 @@ impl FeedServer {
             let consumers = register_consumers(&config.readers, &pages.database, &store).await?;
             let stop = CancellationToken::new();
             let mut tasks = JoinSet::new();
-            for consumer in consumers.values().cloned() {
+            for consumer in consumers.values() {
+                let consumer = Arc::clone(consumer);
                 let interval = config.heartbeat_interval;
                 let saving = async move { consumer.keep_saving(interval).await };
                 tasks.spawn(stop.clone().run_until_cancelled_owned(saving));

@@ -110,10 +110,10 @@ fn build_chain_with_large_event(place: usize) -> Vec<Record> {
 }
 
 pub(crate) fn build_event(key_name: &str, topic: &str, bytes: usize) -> Record {
-    let (topic, kind) = (Topic::new(topic).unwrap(), EventType::new("Made").unwrap());
+    let (topic, kind) = (Topic::new(topic).expect("valid"), EventType::new("Made").expect("valid"));
     let event = NewEvent::builder(key(key_name), topic, kind);
-    let event = event.payload(ContentType::new("text/plain").unwrap(), "x".repeat(bytes));
-    record(event.build().unwrap(), 0)
+    let event = event.payload(ContentType::new("text/plain").expect("valid"), "x".repeat(bytes));
+    record(event.build().expect("valid"), 0)
 }
 
 fn assert_refused_at(outcomes: &[Outcome], place: usize) {
