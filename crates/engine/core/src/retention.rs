@@ -1,9 +1,9 @@
 //! Retention: deleting old events that every consumer has processed.
 //!
-//! Invariant: nothing after the slowest consumer's checkpoint is ever deleted, however old. No event
-//! at all is deleted while a parked dead letter lacks its content, because the event was over the
-//! size limit. A relay writes such a dead letter before its checkpoint, so a store must look for
-//! one after it has read the checkpoints, or in the same snapshot.
+//! Invariant: nothing after the slowest consumer's checkpoint is ever deleted, however old. No
+//! event at all is deleted while a parked dead letter lacks its content, because the event was over
+//! the size limit. A relay writes such a dead letter before its checkpoint, so a store must look
+//! for one after it has read the checkpoints, or in the same snapshot.
 
 use std::time::Duration;
 

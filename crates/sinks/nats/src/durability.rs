@@ -21,7 +21,7 @@ pub(crate) struct Durability {
     pub(crate) subjects: Vec<String>,
     /// The findings that concern every subject.
     pub(crate) findings: Vec<Notice>,
-    /// The durable consumers' filters, if the stream is known to keep only what one of them matches.
+    /// The durable consumers' filters, if the stream is known to keep only what they match.
     pub(crate) interest: Option<Vec<String>>,
 }
 
