@@ -92,10 +92,10 @@ fn each_route_delivers_and_has_its_own_metrics() {
     app.deliver("billing", 3);
     let metrics = app.wait_for("/billing/metrics", "postrider_ready");
     for line in metrics.lines().filter(|line| line.starts_with("postrider_")) {
-        assert!(
-            line.contains("route=\"billing\"") || line.starts_with("postrider_build_"),
-            "{line}"
-        );
+        let is_of_process = ["postrider_build_", "postrider_log_lines_dropped_total "]
+            .iter()
+            .any(|start| line.starts_with(start));
+        assert!(line.contains("route=\"billing\"") || is_of_process, "{line}");
     }
     app.wait_for("/", "the shop");
     let pid = rustix::process::Pid::from_child(&app.child);
