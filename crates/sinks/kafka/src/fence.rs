@@ -20,7 +20,9 @@ use crate::connect::run_blocking;
 use crate::error::throttle_error;
 use crate::login::Login;
 use crate::notes::Notes;
+use crate::rivals::Rivals;
 use crate::session::Session;
+use crate::steps::is_fenced_error;
 use crate::waves::{RefusedSizes, USUAL_LIMIT_BYTES};
 
 /// The start of all transactional ids that the sink chooses. Users grant rights on it.
@@ -50,6 +52,7 @@ pub(crate) struct Fence {
     /// The task that closes idle producers.
     sweeper: Mutex<JoinSet<()>>,
     refused_sizes: Mutex<HashMap<Arc<str>, (usize, Instant)>>,
+    rivals: Mutex<Rivals>,
 }
 
 impl Fence {
@@ -68,6 +71,7 @@ impl Fence {
             slots: Arc::default(),
             sweeper: Mutex::default(),
             refused_sizes: Mutex::default(),
+            rivals: Mutex::default(),
         })
     }
 
@@ -122,6 +126,17 @@ impl Fence {
             run_blocking(move || notes.catch_up(&producer, is_over)).await?;
         }
         Ok(session)
+    }
+
+    /// Records the failure of a transaction, and warns if the sender is fenced again and again. A
+    /// new producer usually gets the events through, so the relay sees no error.
+    pub(crate) fn record_failure(&self, id: &str, sender: Option<&dyn Sender>, error: &Error) {
+        if is_fenced_error(error)
+            && check_lease(sender).is_ok()
+            && lock(&self.rivals).record_fencing(id)
+        {
+            tracing::warn!(event = "kafka_fenced_repeatedly", id, "{error}");
+        }
     }
 
     pub(crate) fn find_slot(&self, id: &str) -> Slot {

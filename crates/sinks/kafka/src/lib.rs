@@ -27,6 +27,7 @@ mod publish;
 mod registry;
 mod registry_config;
 mod reports;
+mod rivals;
 mod session;
 mod sink;
 mod steps;

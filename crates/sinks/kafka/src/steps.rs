@@ -19,6 +19,7 @@ use crate::fence::ID_PREFIX;
 pub(crate) const ABORT_TIME: Duration = Duration::from_secs(2);
 /// How often, and for how long, a commit looks whether the client has freed the reported records.
 const FREED_POLL: (Duration, Duration) = (Duration::from_micros(50), Duration::from_millis(100));
+const FENCED: &str = "another producer has taken the sink's transactional id";
 /// The remedy that needs no change at the brokers.
 const WITHOUT: &str = "or set transactions = false on the sink, with which a delayed event can \
     arrive after newer events of its key";
@@ -128,8 +129,13 @@ pub(crate) fn init_error(code: Code, id: &str, waited: Duration) -> Error {
     add_evidence(error, code)
 }
 
+/// Returns whether a transaction failed because another producer has its id.
+pub(crate) fn is_fenced_error(error: &Error) -> bool {
+    error.problem() == FENCED
+}
+
 fn fenced_error() -> Error {
-    Error::throttled("another producer has taken the sink's transactional id").with_remedy(
+    Error::throttled(FENCED).with_remedy(
         "if this lasts, stop the relay that sends a copy of this database to the same topics, or \
          that has the same name in `transactions`",
     )

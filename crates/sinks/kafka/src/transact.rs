@@ -56,10 +56,11 @@ impl Call<'_> {
             if let Err(setback) = self.run_transaction(fence, &mut session).await {
                 // A new producer may do better: this one may have been fenced long ago, while
                 // another relay had the partition.
-                if let Err(error) = self.roll_back(&session, setback).await
-                    && (!std::mem::take(&mut may_retry) || self.is_over())
-                {
-                    return Err(error);
+                if let Err(error) = self.roll_back(&session, setback).await {
+                    fence.record_failure(&id, batch.sender(), &error);
+                    if !std::mem::take(&mut may_retry) || self.is_over() {
+                        return Err(error);
+                    }
                 }
             } else {
                 *slot = Some(session);

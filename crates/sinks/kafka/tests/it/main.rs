@@ -6,6 +6,7 @@
 mod access;
 mod bounds;
 mod changes;
+mod copies;
 mod failures;
 mod guide;
 mod hostile;
