@@ -25,6 +25,9 @@ postrider_core::codes! {
         Optional Warning NATS_DOMAIN "nats.domain"
             "events are parked while a stream in another JetStream domain is unreachable"
             or "set `domain` to the JetStream domain of the streams";
+        Optional Note NATS_UNCHECKED "nats.unchecked"
+            "the sink sends events although it cannot see whether their stream keeps them"
+            or "allow the login the subjects of JetStream's API that the sink's page lists";
         Optional Note NATS_PIPELINING "nats.pipelining"
             "a key advances by one event for each round trip"
             => "use NATS 2.12.8 or newer on every server, and set allow_atomic on a stream with \

@@ -185,19 +185,8 @@ pub(crate) fn parse_denied_subject(text: &str) -> Option<&str> {
     text.strip_prefix(PUBLISH_DENIED)?.split('"').nth(1)
 }
 
-/// Returns the error for a failed API call: `usual`, unless the cause is a missing permission.
-pub(crate) fn api_error(usual: Error, cause: RequestError) -> Error {
-    let error = match cause {
-        RequestError::Denied(_) => {
-            Error::transient("the login may not call JetStream's API").with_code(codes::SINK_RIGHTS)
-        }
-        _ => usual,
-    };
-    add_cause(error, cause)
-}
-
 /// Adds the cause to an error, and the server's answer in that cause as evidence.
-fn add_cause(error: Error, cause: RequestError) -> Error {
+pub(crate) fn add_cause(error: Error, cause: RequestError) -> Error {
     match &cause {
         RequestError::Refused(answer) => error.with_evidence(answer.to_evidence()),
         RequestError::Denied(text) => error.with_evidence(Evidence::new("-ERR", text)),

@@ -10,14 +10,14 @@ use crate::codes;
 use crate::config::is_stream_name;
 use crate::connect::Connection;
 use crate::durability::{Durability, fetch_interest, name_stream};
-use crate::error::{RequestError, api_error, no_jetstream_error};
+use crate::error::{RequestError, add_cause, no_jetstream_error};
 use crate::jetstream::{StreamConfig, StreamInfo};
 
 /// Fetches the configured stream, or the stream of a constant subject. If the subject varies by
 /// event, it only checks that JetStream answers and returns `None`.
 ///
 /// # Errors
-/// Transient, with the remedy.
+/// Transient, with the remedy. [`note_denial`] turns a missing right into a note.
 pub(crate) async fn fetch_stream_info(
     connection: &Connection,
     name: Option<&str>,
@@ -33,15 +33,43 @@ pub(crate) async fn fetch_stream_info(
                     .with_code(codes::SINK_DESTINATION)
             };
             let found = connection.find_stream(subject).await;
-            found.map_err(|cause| api_error(missing(), cause))?.ok_or_else(missing)?
+            found.map_err(|cause| search_error(missing(), cause))?.ok_or_else(missing)?
         }
         (None, None) => return check_jetstream(connection).await.map(|()| None),
     };
     let info = connection.describe_stream(&name).await.map_err(|cause| {
         let error = Error::transient(format!("stream: {name} cannot be inspected{hint}"));
-        api_error(error.with_remedy("does it exist?").with_code(codes::SINK_DESTINATION), cause)
+        let error = error.with_remedy("does it exist?").with_code(codes::SINK_DESTINATION);
+        info_error(error, &name, cause)
     })?;
     Ok(Some(info))
+}
+
+/// Turns the error for a request that the login may not make into a note, because the sink then
+/// sends without that check.
+pub(crate) fn note_denial(result: Result<Vec<Notice>>) -> Result<Vec<Notice>> {
+    match result {
+        Err(error) if error.code() == Some(codes::NATS_UNCHECKED) => Ok(vec![error.to_notice()]),
+        result => result,
+    }
+}
+
+fn denial_error(action: &str, remedy: &str) -> Error {
+    let text = format!("this login may not {action}, so events are sent unchecked");
+    Error::transient(text).with_remedy(remedy).with_code(codes::NATS_UNCHECKED)
+}
+
+/// Returns the error for a failed search for streams: `usual`, unless the login may not search.
+fn search_error(usual: Error, cause: RequestError) -> Error {
+    let RequestError::Denied(_) = cause else { return add_cause(usual, cause) };
+    denial_error("find the stream", "set `stream`, or allow publishing to $JS.API.STREAM.NAMES")
+}
+
+/// Like [`search_error`], for the inspection of a stream.
+fn info_error(usual: Error, name: &str, cause: RequestError) -> Error {
+    let RequestError::Denied(_) = cause else { return add_cause(usual, cause) };
+    let remedy = format!("allow publishing to $JS.API.STREAM.INFO.{name}");
+    denial_error(&format!("inspect the stream {name}"), &remedy)
 }
 
 /// Returns a phrase for error messages that names the JetStream domain that was asked. It is empty
@@ -82,7 +110,7 @@ async fn check_jetstream(connection: &Connection) -> Result<()> {
             Err(Error::transient(format!("JetStream refuses: {error}"))
                 .with_code(codes::NATS_JETSTREAM))
         }
-        Err(cause) => Err(api_error(no_jetstream_error(connection.domain.as_deref()), cause)),
+        Err(cause) => Err(search_error(no_jetstream_error(connection.domain.as_deref()), cause)),
     }
 }
 
@@ -109,28 +137,28 @@ pub(crate) async fn examine_stream(
     if !is_stream_name(&stream.name) {
         return Err(Error::transient("inspect a stream").with_source(RequestError::Malformed));
     }
+    let mut denial = None;
     match fetch_interest(connection, &stream.name, info).await {
         Ok(interest) => stream.interest = interest,
-        Err(RequestError::Denied(_)) => {}
+        Err(RequestError::Denied(_)) => {
+            let remedy = format!("allow publishing to $JS.API.CONSUMER.LIST.{}", stream.name);
+            denial = Some(denial_error("list the stream's consumers", &remedy).to_notice());
+        }
         Err(cause) => {
             return Err(Error::transient("list the stream's consumers").with_source(cause));
         }
     }
-    Ok(stream.advise(filter))
+    Ok(stream.advise(filter).into_iter().chain(denial).collect())
 }
 
-/// Returns the streams that take subjects of `filter`, or none if the login may not ask.
-pub(crate) async fn list_visible_streams(
-    connection: &Connection,
-    filter: &str,
-) -> Result<Vec<String>> {
-    match connection.list_streams(filter).await {
-        Err(RequestError::Denied(_)) => Ok(Vec::new()),
-        names => names.map_err(|cause| Error::transient("list streams").with_source(cause)),
-    }
+/// Returns the streams that take subjects of `filter`. See [`note_denial`] for a missing right.
+pub(crate) async fn search_streams(connection: &Connection, filter: &str) -> Result<Vec<String>> {
+    let names = connection.list_streams(filter).await;
+    names.map_err(|cause| search_error(Error::transient("list streams"), cause))
 }
 
-/// Like [`examine_stream`], but finds nothing if the stream is missing or the login may not ask.
+/// Like [`examine_stream`], but finds nothing if the stream is missing, and returns a note if the
+/// login may not ask.
 pub(crate) async fn examine_if_visible(
     connection: &Connection,
     name: &str,
@@ -138,10 +166,10 @@ pub(crate) async fn examine_if_visible(
 ) -> Result<Vec<Notice>> {
     match connection.describe_stream(name).await {
         Ok(info) => examine_stream(connection, &info, filter).await,
-        Err(RequestError::Denied(_)) => Ok(Vec::new()),
         Err(cause) if cause.is_absence() => Ok(Vec::new()),
         Err(cause) => {
-            Err(Error::transient(format!("inspect the stream {name}")).with_source(cause))
+            let usual = Error::transient(format!("inspect the stream {name}"));
+            note_denial(Err(info_error(usual, name, cause)))
         }
     }
 }

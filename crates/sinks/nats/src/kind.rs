@@ -144,7 +144,10 @@ impl SinkAdapter for NatsKind {
                 Some(name) => vec![name.clone()],
                 // This filter would match the streams of every application.
                 None if filter.split('.').all(|token| matches!(token, "*" | ">")) => continue,
-                None => inspect::list_visible_streams(&connection, &filter).await?,
+                None => match inspect::search_streams(&connection, &filter).await {
+                    Ok(names) => names,
+                    Err(error) => return inspect::note_denial(Err(error)),
+                },
             };
             for name in names {
                 for notice in inspect::examine_if_visible(&connection, &name, &filter).await? {

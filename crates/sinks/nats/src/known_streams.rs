@@ -76,7 +76,7 @@ impl KnownStreams {
     pub(crate) fn judge(&self, notices: Vec<Notice>) -> Result<()> {
         for notice in refuse_unsafe(notices, &self.accept)? {
             let mut logged = lock(&self.logged);
-            if notice.code.is_some_and(|code| code.level != Level::Note)
+            if notice.code.is_some_and(|it| it.level != Level::Note || it == codes::NATS_UNCHECKED)
                 && logged.len() < MAX_ENTRIES
                 && logged.insert(notice.to_string())
             {

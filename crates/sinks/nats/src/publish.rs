@@ -16,6 +16,7 @@ use crate::admission::Admission;
 use crate::chains::Call;
 use crate::connect::Connection;
 use crate::error::no_jetstream_error;
+use crate::inspect::note_denial;
 use crate::permits::Permits;
 use crate::sink::Nats;
 
@@ -118,7 +119,7 @@ impl Sink for Nats {
 
     async fn examine(&self) -> Result<Vec<Notice>> {
         let connection = self.ensure_connection().await?;
-        let result = timeout(self.timeout, self.check_stream(&connection)).await;
+        let result = timeout(self.timeout, self.check_stream(&connection)).await.map(note_denial);
         match result.unwrap_or_else(|_| Err(no_jetstream_error(connection.domain.as_deref()))) {
             Err(_) if !connection.is_up() => {
                 let lost = Error::transient("the connection to NATS was lost");

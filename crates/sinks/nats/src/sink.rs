@@ -278,10 +278,13 @@ impl Nats {
             let mut notices = Vec::from_iter(warning);
             // Of several streams, or without a fixed first token, only the events show which ones
             // are used.
-            if !filter.starts_with(['*', '>'])
-                && let [name] = &inspect::list_visible_streams(connection, &filter).await?[..]
-            {
-                notices.extend(inspect::examine_if_visible(connection, name, &filter).await?);
+            if !filter.starts_with(['*', '>']) {
+                let found = match inspect::search_streams(connection, &filter).await.as_deref() {
+                    Ok([name]) => inspect::examine_if_visible(connection, name, &filter).await,
+                    Ok(_) => Ok(Vec::new()),
+                    Err(error) => Err(error.clone()),
+                };
+                notices.extend(inspect::note_denial(found)?);
             }
             return Ok(notices);
         };

@@ -391,10 +391,16 @@ async fn the_guides_rights_pass_the_check_and_a_missing_one_is_named(version: Ve
     let base = config(server.url()).password(Secret::new("a")).timeout(Duration::from_secs(60));
     for config in [base.clone().stream(STREAM), base.clone().subject("events.all"), base] {
         sink(&config.clone().user("guide")).check().await.expect("permitted");
-        for (user, subject) in [("no_api", "$JS.API.STREAM."), ("no_inbox", "_INBOX.")] {
-            let error = sink(&config.clone().user(user)).check().await.expect_err(user);
-            assert_eq!(error.code(), Some(codes::SINK_RIGHTS), "{}", error.chain());
-            assert!(error.chain().contains(subject), "{}", error.chain());
-        }
+        let find_denial = async |user| {
+            let notices = sink(&config.clone().user(user)).examine().await.expect(user);
+            notices.into_iter().find(|notice| notice.code_id() == Some("nats.unchecked"))
+        };
+        assert_eq!(find_denial("guide").await, None);
+        let note = find_denial("no_api").await.expect("a note");
+        assert!(note.contains("$JS.API.STREAM."), "{note}");
+        sink(&config.clone().user("no_api")).check().await.expect("it may publish");
+        let error = sink(&config.user("no_inbox")).check().await.expect_err("no answers");
+        assert_eq!(error.code(), Some(codes::SINK_RIGHTS), "{}", error.chain());
+        assert!(error.chain().contains("_INBOX."), "{}", error.chain());
     }
 }
