@@ -8,6 +8,9 @@ postrider_core::codes! {
         Safety Problem RABBITMQ_TEMPORARY_QUEUE "rabbitmq.temporary-queue"
             "the broker deletes the queue with its unread events"
             or "empty and delete the queue, and declare it as durable and without auto-delete";
+        Optional Warning RABBITMQ_DROPS "rabbitmq.drops"
+            "the queue drops confirmed events at a limit, unless a policy prevents it"
+            or "set overflow to reject-publish, and give a quorum queue a high delivery limit";
         Optional Note RABBITMQ_QUEUE_TYPE "rabbitmq.queue-type" "a classic queue is not replicated"
             or "in a cluster, declare a new queue with queue_type = \"quorum\"";
         Optional Note RABBITMQ_UNCHECKED "rabbitmq.unchecked"

@@ -6,8 +6,8 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_rs::Runtime;
@@ -39,6 +39,7 @@ pub(crate) struct Connection {
     cutter: CutOnDrop,
     filter: FilterHandle,
     pub(crate) close_reason: CloseReason,
+    pub(crate) major_version: Option<u8>,
     /// Whether the connection takes no new events. Those in flight may still be answered.
     is_retired: AtomicBool,
     /// Whether a caller has stopped waiting for the answer to an event in flight.
@@ -70,6 +71,7 @@ impl Connection {
         let rules = FrameLimits::default();
         let returns = rules.returns.clone();
         let close_reason = rules.close_reason.clone();
+        let major_version = Arc::clone(&rules.major_version);
         let (stream, filter) = Filter::new(stream, FrameScanner::new(rules));
         let stream: Stream = Box::new(stream);
         let query = AMQPQueryString {
@@ -104,6 +106,7 @@ impl Connection {
             cutter,
             filter,
             close_reason,
+            major_version: major_version.get().copied(),
             is_retired: AtomicBool::new(false),
             is_abandoned: AtomicBool::new(false),
             channel_count: AtomicUsize::new(0),

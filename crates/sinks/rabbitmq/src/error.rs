@@ -15,6 +15,7 @@
 use lapin::ErrorKind as Failure;
 use lapin::message::BasicReturnMessage;
 use lapin::protocol::{AMQPError, AMQPErrorKind, AMQPHardError, AMQPSoftError};
+use lapin::types::AMQPValue;
 use postrider_core::{Error, Evidence, Unroutable};
 
 use crate::codes;
@@ -176,6 +177,23 @@ pub(crate) fn is_refusal(failure: &lapin::Error) -> bool {
 pub(crate) fn find_difference(failure: &lapin::Error) -> Option<&str> {
     let Failure::ProtocolError(reply) = failure.kind() else { return None };
     reply.get_message().as_str().split_once("inequivalent arg '")?.1.split('\'').next()
+}
+
+/// Returns the value that an existing queue has for the argument of [`find_difference`]. It is
+/// `Void` if the queue lacks the argument.
+pub(crate) fn find_current_value(failure: &lapin::Error) -> Option<AMQPValue> {
+    let Failure::ProtocolError(reply) = failure.kind() else { return None };
+    let (_, current) = reply.get_message().as_str().rsplit_once(" but current is ")?;
+    if current == "none" {
+        return Some(AMQPValue::Void);
+    }
+    // The broker names the type only if the declaration lacked the argument.
+    let (text, kind) = current.split_once('\'')?.1.split_once('\'')?;
+    Some(match (text.parse(), text.parse()) {
+        (Ok(number), _) if !kind.contains("longstr") => AMQPValue::LongLongInt(number),
+        (_, Ok(flag)) if !kind.contains("longstr") => AMQPValue::Boolean(flag),
+        _ => AMQPValue::LongString(text.into()),
+    })
 }
 
 #[cfg(test)]

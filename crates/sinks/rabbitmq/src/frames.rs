@@ -129,6 +129,8 @@ pub(crate) type CloseReason = Arc<OnceLock<String>>;
 pub(crate) struct FrameLimits {
     pub(crate) returns: ReturnTracker,
     pub(crate) close_reason: CloseReason,
+    /// The broker's major version, which the library does not keep.
+    pub(crate) major_version: Arc<OnceLock<u8>>,
     allowance: Allowance,
 }
 
@@ -164,6 +166,9 @@ impl FrameRules for FrameLimits {
             // `connection.start` has the version, and then the server's properties.
             (CONNECTION, 10) => {
                 take(input, 2)?;
+                if let Some(major) = find_major_version(input) {
+                    self.major_version.get_or_init(|| major);
+                }
                 count_values(input, b'F', 0).map(drop)
             }
             // `connection.tune` has channel_max, and then frame_max.
@@ -195,6 +200,14 @@ impl FrameRules for FrameLimits {
     fn record_sent(&mut self, bytes: usize) {
         self.allowance.record_sent(bytes);
     }
+}
+
+/// Finds the text field `version` among the server's properties, and returns its first number.
+fn find_major_version(properties: &[u8]) -> Option<u8> {
+    const FIELD: &[u8] = b"\x07versionS";
+    let start = properties.windows(FIELD.len()).position(|bytes| bytes == FIELD)?;
+    let version = take_sized(&mut &properties[start + FIELD.len()..], 4).ok()?;
+    str::from_utf8(version).ok()?.split('.').next()?.parse().ok()
 }
 
 fn read_channel(head: &[u8]) -> u16 {

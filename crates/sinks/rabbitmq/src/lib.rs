@@ -10,6 +10,7 @@ pub mod codes;
 mod config;
 mod connect;
 mod discards;
+mod drops;
 mod encode;
 mod error;
 mod frames;

@@ -17,8 +17,8 @@ use lapin::types::ShortString;
 use lapin::{Confirmation, ErrorKind as Failure};
 use postrider_core::safety::refuse_unsafe;
 use postrider_core::{
-    Capabilities, Chain, Error, EventId, Notice, Outcome, Publish, Record, Result, Sink, by_key,
-    lock,
+    Capabilities, Chain, Error, EventId, Level, Notice, Outcome, Publish, Record, Result, Sink,
+    by_key, lock,
 };
 use postrider_encoding::{Composer, Escape, Template};
 use postrider_transport::outcomes::{Settled, fail_call};
@@ -29,6 +29,7 @@ use tracing::instrument::WithSubscriber;
 
 use crate::batching::Batching;
 use crate::channel_limit::ChannelLimit;
+use crate::codes;
 use crate::config::{RabbitMqConfig, Unbound};
 use crate::connect::Connection;
 use crate::discards::Discards;
@@ -161,6 +162,26 @@ impl RabbitMq {
     async fn examine_queue(&self, connection: &Connection) -> Result<Vec<Notice>> {
         let examining = self.topology.examine_queue(connection);
         self.finish_in_time(connection, examining).await.map(Vec::from_iter)
+    }
+
+    /// Returns the findings about the exchange and the queue, and the error if one is missing.
+    async fn inspect(&self) -> Result<(Vec<Notice>, Option<Error>)> {
+        let connection = match self.ensure_connection().await {
+            Err(error) if error.is_unsafe_destination() => Arc::new(self.open_connection().await?),
+            connected => connected?,
+        };
+        let ensuring = self.topology.ensure(&connection);
+        let (mut notices, missing) = match self.finish_in_time(&connection, ensuring).await {
+            Err(error) if error.code() == Some(codes::SINK_DESTINATION) => (vec![], Some(error)),
+            ensured => (ensured?, None),
+        };
+        notices.extend(self.examine_queue(&connection).await?);
+        if self.topology.declare && missing.is_none() {
+            self.finish_in_time(&connection, self.topology.compare_types(&connection)).await?;
+        }
+        let limits = self.topology.examine_limits(&connection).map(Ok);
+        notices.extend(self.finish_in_time(&connection, limits).await?);
+        Ok((notices, missing))
     }
 
     /// Runs a check or declaration of the exchange and the queue within the sink's `timeout`.
@@ -326,7 +347,7 @@ impl RabbitMq {
                 message.body.len(),
                 self.config.max_message_size
             ))
-            .with_code(crate::codes::RABBITMQ_SIZE));
+            .with_code(codes::RABBITMQ_SIZE));
         }
         let properties =
             build_properties(record, &composed, self.attribute_prefix, connection.frame_max())?;
@@ -463,7 +484,7 @@ impl Sink for RabbitMq {
     }
 
     fn size_code(&self) -> Option<&'static postrider_core::Code> {
-        Some(crate::codes::RABBITMQ_SIZE)
+        Some(codes::RABBITMQ_SIZE)
     }
 
     async fn publish(&self, batch: Publish<'_>) -> Vec<Outcome> {
@@ -495,8 +516,11 @@ impl Sink for RabbitMq {
 
     /// Connects, and checks the configured exchange and queue. Publishes nothing.
     async fn check(&self) -> Result<()> {
-        for notice in refuse_unsafe(self.examine().await?, &self.config.accept)? {
-            if notice.code == Some(crate::codes::RABBITMQ_TEMPORARY_QUEUE) {
+        let (notices, missing) = self.inspect().await?;
+        let notices = refuse_unsafe(notices, &self.config.accept)?;
+        missing.map_or(Ok(()), Err)?;
+        for notice in notices {
+            if notice.code.is_some_and(|code| code.level != Level::Note) {
                 let code = notice.code_id();
                 tracing::warn!(event = "rabbitmq_weak_setting", code, "{notice}");
             }
@@ -504,18 +528,15 @@ impl Sink for RabbitMq {
         Ok(())
     }
 
+    /// A missing part is one more finding if there are others, which an error would hide.
     async fn examine(&self) -> Result<Vec<Notice>> {
-        let connection = match self.ensure_connection().await {
-            Err(error) if error.is_unsafe_destination() => Arc::new(self.open_connection().await?),
-            connected => connected?,
-        };
-        let ensuring = self.topology.ensure(&connection);
-        let mut notices = self.finish_in_time(&connection, ensuring).await?;
-        notices.extend(self.examine_queue(&connection).await?);
-        if self.topology.declare {
-            self.finish_in_time(&connection, self.topology.compare_types(&connection)).await?;
+        match self.inspect().await? {
+            (notices, Some(missing)) if notices.is_empty() => Err(missing),
+            (mut notices, missing) => {
+                notices.extend(missing.as_ref().map(Error::to_notice));
+                Ok(notices)
+            }
         }
-        Ok(notices)
     }
 
     /// Closes the connection. There is nothing to flush: each event was confirmed on its own.

@@ -12,13 +12,18 @@ use postrider_encoding::Template;
 use crate::codes;
 use crate::config::{ExchangeType, QueueType, RabbitMqConfig};
 use crate::connect::Connection;
+use crate::drops::warn_of_drops;
 use crate::encode::to_short_string;
-use crate::error::{find_difference, is_refusal, topology_error};
+use crate::error::{find_current_value, find_difference, is_refusal, topology_error};
 
 /// How often a declared quorum queue delivers a message again before it drops it: in effect, for
 /// ever. RabbitMQ 4 has a default of 20. Its value for no limit, -1, would not do: RabbitMQ 3 reads
 /// that as 0, and a queue without a limit puts a returned message behind the later ones of its key.
 const DELIVERY_LIMIT: i64 = 1_000_000_000_000_000;
+/// A queue type has at most 15 arguments that the broker compares.
+const MAX_ARGUMENTS: usize = 16;
+/// The argument that the broker compares last. With an invalid value, no queue can be created.
+const LAST_ARGUMENT: &str = "x-queue-leader-locator";
 
 /// The exchange and the queue that must exist.
 pub(crate) struct Topology {
@@ -158,6 +163,43 @@ impl Topology {
         };
         let problem = format!("the queue {:?} {risk}", name.as_str());
         Ok(Some(codes::RABBITMQ_TEMPORARY_QUEUE.notice(problem)))
+    }
+
+    /// Returns a warning if the queue's arguments let it drop events.
+    pub(crate) async fn examine_limits(&self, connection: &Connection) -> Option<Notice> {
+        let name = self.queue.as_ref()?;
+        let arguments = self.learn_arguments(connection, name).await?;
+        warn_of_drops(name.as_str(), &arguments, connection.major_version)
+    }
+
+    /// Learns the arguments of an existing, durable queue. Each refusal of a declaration names the
+    /// first argument that differs, so the next declaration has that one right. Returns `None` if
+    /// the broker does not tell them all.
+    async fn learn_arguments(
+        &self,
+        connection: &Connection,
+        name: &ShortString,
+    ) -> Option<FieldTable> {
+        let mut arguments = self.build_queue_arguments(Mode::Active).inner().clone();
+        // Older brokers do not know the last argument. This one keeps them from creating the queue.
+        arguments.insert("x-expires".into(), AMQPValue::LongInt(0));
+        arguments.insert(LAST_ARGUMENT.into(), AMQPValue::LongString("invalid".into()));
+        // A retired connection keeps its last channels for the events in flight.
+        for _ in (0..MAX_ARGUMENTS).take_while(|_| connection.is_up()) {
+            let channel = connection.open_channel().await.ok()?;
+            let options = QueueDeclareOptions { durable: true, ..Default::default() };
+            let declared = channel.queue_declare(name.clone(), options, arguments.clone().into());
+            let Err(failure) = declared.await else {
+                return close_channel(channel).await.ok().map(|()| arguments.into());
+            };
+            let argument = find_difference(&failure).filter(|name| name.starts_with("x-"))?;
+            match find_current_value(&failure)? {
+                _ if argument == LAST_ARGUMENT => return Some(arguments.into()),
+                AMQPValue::Void => _ = arguments.remove(argument)?,
+                value => _ = arguments.insert(argument.into(), value),
+            }
+        }
+        None
     }
 
     /// Reports an exchange that is not durable, and an exchange or queue that is not of the type in

@@ -17,6 +17,7 @@ const BODY: u8 = 3;
 /// The class and the method of frames.
 const PUBLISH: [u8; 4] = [0, 60, 0, 40];
 const ACK: [u8; 4] = [0, 60, 0, 80];
+const CONNECTION_START: [u8; 4] = [0, 10, 0, 10];
 const CONNECTION_CLOSE: [u8; 4] = [0, 10, 0, 50];
 const QUEUE_DECLARE: [u8; 4] = [0, 50, 0, 10];
 const CHANNEL_OPEN: [u8; 4] = [0, 20, 0, 10];
@@ -36,6 +37,8 @@ pub(crate) struct Plan {
     pub(crate) ends_connection: bool,
     /// Refuses to declare a queue, as RabbitMQ does from 4.2.6 on for a user without a permission.
     pub(crate) hides_queues: bool,
+    /// Replaces the first digit of the version that the server announces.
+    pub(crate) major_version: Option<u8>,
     /// Channels that the client opened, and that it closed.
     pub(crate) opened: usize,
     pub(crate) closed: usize,
@@ -147,8 +150,13 @@ impl Protocol for Plan {
         self.handle_message(session, channel, message)
     }
 
-    fn handle_response(&mut self, session: &mut Session, frame: Vec<u8>) -> Action {
+    fn handle_response(&mut self, session: &mut Session, mut frame: Vec<u8>) -> Action {
         let channel = read_channel(&frame);
+        if let Some(major) = self.major_version.filter(|_| is_method(&frame, CONNECTION_START)) {
+            let field = b"\x07versionS";
+            let start = frame.windows(field.len()).position(|bytes| bytes == field);
+            frame[start.expect("a version") + field.len() + 4] = b'0' + major;
+        }
         if is_method(&frame, CHANNEL_CLOSE_OK) && session.closing.remove(&channel) {
             Action::Discard
         } else if is_method(&frame, ACK) && session.lost.contains(&channel) {

@@ -1,4 +1,4 @@
-//! The queue that the sink declares, and queues that the broker deletes.
+//! The queue that the sink declares, queues that the broker deletes, and queues with limits.
 //!
 //! Invariant: a confirmed event stays in its queue until a receiver settles it, unless the user
 //! has accepted the risk.
@@ -6,12 +6,13 @@
 use lapin::options::{BasicGetOptions, BasicNackOptions, QueueDeclareOptions};
 use lapin::types::FieldTable;
 use postrider_core::codes::SINK_DESTINATION;
-use postrider_core::{ErrorKind, Sink};
+use postrider_core::{ErrorKind, Notice, Secret, Sink};
 use postrider_servers::fixtures::rabbitmq::{AMQPValue, to_value};
 use postrider_servers::wait::{DEADLINE, Wait};
-use postrider_sink_rabbitmq::codes::RABBITMQ_TEMPORARY_QUEUE;
+use postrider_sink_rabbitmq::codes::{RABBITMQ_DROPS, RABBITMQ_TEMPORARY_QUEUE};
 use postrider_sink_rabbitmq::{QueueType, RabbitMqConfig};
 
+use crate::proxy::start_fault_proxy;
 use crate::{Broker, confirm, fail, one, sink};
 
 /// Returns a broker whose queue does not exist yet, and the settings that name that queue.
@@ -81,7 +82,7 @@ async fn a_quorum_queue_without_further_arguments_is_used_as_it_is() {
     let classic = sink(&config.clone().queue_type(QueueType::Classic)).check().await;
     assert!(classic.expect_err("another type").chain().contains("x-queue-type"));
     let sink = sink(&config);
-    assert_eq!(sink.examine().await.expect("usable"), []);
+    sink.check().await.expect("usable");
     let event = one("a", 1);
     confirm(&sink, &event).await;
     assert_eq!(broker.read_ids().await, [event.event.id()]);
@@ -124,6 +125,71 @@ async fn a_temporary_queue_gets_events_if_its_risk_is_accepted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn looking_at_a_missing_queue_does_not_create_it() {
     let (_broker, config) = prepare_missing_queue().await;
-    let error = sink(&config).check().await.expect_err("still missing");
-    assert_eq!(error.code(), Some(SINK_DESTINATION));
+    let sink = sink(&config);
+    for _ in 0..2 {
+        assert_eq!(sink.check().await.expect_err("missing").code(), Some(SINK_DESTINATION));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_missing_exchange_hides_no_finding_about_the_queue() {
+    let (broker, config) = prepare_missing_queue().await;
+    let config = config.exchange(format!("{}-missing", broker.queue));
+    declare_temporary(&broker, true, true).await;
+    let notices = sink(&config).examine().await.expect("findings");
+    let codes = Vec::from_iter(notices.iter().filter_map(|notice| notice.code));
+    assert_eq!(codes, [RABBITMQ_TEMPORARY_QUEUE, SINK_DESTINATION]);
+    let accepting = sink(&config.clone().accept(vec![RABBITMQ_TEMPORARY_QUEUE.id.to_owned()]));
+    assert_eq!(accepting.check().await.expect_err("missing").code(), Some(SINK_DESTINATION));
+    broker.client.delete_queue(&broker.queue).await.expect("deleted");
+    broker.client.declare_queue(&broker.queue, &[]).await.expect("declared");
+    assert_eq!(sink(&config).examine().await.expect_err("missing").code(), Some(SINK_DESTINATION));
+}
+
+/// Returns the findings about a queue with these arguments, on a broker that claims this version.
+/// The queue must get an event, whatever they are.
+async fn examine_queue_with(major_version: u8, arguments: &[(&str, AMQPValue)]) -> Vec<Notice> {
+    let (broker, config) = prepare_missing_queue().await;
+    broker.client.declare_queue(&broker.queue, arguments).await.expect("declared");
+    let proxy = start_fault_proxy(&broker);
+    proxy.plan().major_version = Some(major_version);
+    let sink = sink(&config.servers(vec![Secret::new(proxy.url())]));
+    sink.check().await.expect("usable");
+    confirm(&sink, &one("a", 1)).await;
+    sink.examine().await.expect("usable")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_that_probably_drops_events_gets_them_with_a_warning() {
+    let length = || ("x-max-length", AMQPValue::LongInt(5));
+    let bytes = ("x-max-length-bytes", AMQPValue::LongInt(5_000));
+    let quorum = || ("x-queue-type", to_value("quorum"));
+    let ttl = ("x-message-ttl", AMQPValue::LongInt(600_000));
+    let single = ("x-single-active-consumer", AMQPValue::Boolean(true));
+    for (version, arguments, words) in [
+        (3, vec![ttl, length()], r#"length limit; give it the policy {"overflow": "reject-"#),
+        (3, vec![length(), ("x-overflow", to_value("drop-head"))], "empty and delete it"),
+        (4, vec![quorum()], "drops an event after 20 redeliveries; give it the policy"),
+        (4, vec![quorum(), bytes, single], "length limit, and an event after 20 redeliveries"),
+    ] {
+        let notices = examine_queue_with(version, &arguments).await;
+        let [notice] = &notices[..] else { panic!("{arguments:?}: {notices:?}") };
+        assert_eq!(notice.code, Some(RABBITMQ_DROPS));
+        assert!(notice.contains(words), "{notice}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_that_keeps_its_events_causes_no_warning() {
+    let length = || ("x-max-length", AMQPValue::LongInt(5));
+    let quorum = || ("x-queue-type", to_value("quorum"));
+    for (version, arguments) in [
+        (4, vec![]),
+        (4, vec![length(), ("x-overflow", to_value("reject-publish"))]),
+        (3, vec![quorum()]),
+        (4, vec![quorum(), ("x-delivery-limit", AMQPValue::LongInt(1_000_000))]),
+        (4, vec![quorum(), length(), ("x-dead-letter-exchange", to_value("amq.fanout"))]),
+    ] {
+        assert_eq!(examine_queue_with(version, &arguments).await, [], "{arguments:?}");
+    }
 }
