@@ -142,6 +142,34 @@ fn a_relay_holds_only_the_unsafe_topic_and_goes_on_when_it_is_corrected() {
     stop(relay);
 }
 
+#[cfg(feature = "sns")]
+#[test]
+#[ignore = "needs: aws"]
+fn events_that_wait_as_dead_letters_are_judged_too() {
+    let aws = Aws::start();
+    let sink = aws.describe_topic("{topic}.fifo").replace("dummy", "file:password");
+    let installation = Installation::new(Home::new());
+    let home = &installation.home;
+    installation.write_with_mode("password", "dummy", 0o600);
+    // A relay that stops stores a waiting event only if a later one of its partition was sent.
+    let source = format!("{SQLITE}\npartitions = 1");
+    installation.configure(&source, &sink.replace("hunter2", "file:password"));
+    home.postrider(&["init"]).expect(0);
+    append(home, "a", "lonely");
+    append(home, "b", "orders");
+    let relay = home.start(&["run"]);
+    eventually("the other topic flows", || (aws.count_batches() == 1).then_some(()));
+    stop(relay);
+    home.postrider(&["prune", "--keep", "0s"]).expect(0);
+    let left = home.postrider(&["tail", "--from", "oldest", "--no-follow", "--json"]).expect(0);
+    assert!(!left.out.contains("lonely"), "{}", left.out);
+    home.postrider(&["init"]).expect(1).expect_stderr(&["aws.subscriptions"]);
+    home.postrider(&["config", "plan"]).expect(8);
+    assert_eq!(installation.examine().get("aws.subscriptions", "result"), "problem");
+    home.postrider(&["dead-letters", "skip", "--key", "a", "--yes"]).expect(0);
+    home.postrider(&["init"]).expect(0);
+}
+
 #[test]
 #[ignore = "needs: aws"]
 fn a_reload_applies_accept() {

@@ -71,6 +71,22 @@ impl Broker {
         installation.await_clean();
     }
 
+    /// The exchange is missing, and `declare` would create it.
+    fn check_named_queue(&self) {
+        let keys = |queue| format!("{GUEST}\nexchange = 'late'\nqueue = '{queue}'\ndeclare = true");
+        self.declare("short", &[("x-max-length", AMQPValue::LongInt(5))]);
+        let (warned, _) = self.prepare(&keys("short"));
+        warned.expect_saying("rabbitmq.drops", "give it the policy");
+        let (quiet, _) = self.prepare(&keys("absent"));
+        for command in [&["init"][..], &["config", "plan"]] {
+            assert_says(&warned.home.postrider(command).expect(0).out, "drops its oldest events");
+            let said = quiet.home.postrider(command).expect(0).out;
+            assert!(!said.contains("not checked") && !said.contains("drops"), "{said}");
+        }
+        let (unchecked, _) = self.prepare(&keys("absent").replace("true", "false"));
+        assert_says(&unchecked.home.postrider(&["init"]).expect(0).out, "was not checked");
+    }
+
     fn check_full_queue(&self) {
         let overflow = ("x-overflow", AMQPValue::LongString("reject-publish".into()));
         self.declare("full", &[("x-max-length", AMQPValue::LongInt(1)), overflow]);
@@ -115,6 +131,7 @@ fn causes_at_rabbitmq_are_named() {
     };
     run_all(&[
         &|| broker.check_start(),
+        &|| broker.check_named_queue(),
         &|| broker.check_full_queue(),
         &|| broker.check_write_right(),
         &|| broker.check_size(),

@@ -110,6 +110,26 @@ fn refusals_of_webhooks_and_files_are_named() {
 }
 
 #[test]
+#[ignore = "needs: nats"]
+fn every_command_says_that_a_login_may_not_check_its_stream() {
+    let rights = "permissions: { publish: 'events.>' }";
+    let users = format!("authorization {{ users: [{{ user: u, password: {SECRET}, {rights} }}] }}");
+    let server = Nats::start(nats::Version::New, &users).expect("a server");
+    let login = "user = 'u'\npassword = 'file:password'";
+    let url = server.url();
+    let sink = format!("kind = 'nats'\nservers = ['{url}']\nsubject = 'events.{{topic}}'\n{login}");
+    let installation = super::sinks::start(&sink);
+    let words = "events are sent unchecked";
+    for command in [&["init"][..], &["config", "plan"]] {
+        assert_says(&installation.home.postrider(command).expect(0).out, words);
+    }
+    assert_eq!(installation.expect_clean().get("nats.unchecked", "result"), "note");
+    let relay = installation.home.start(&["run"]);
+    relay.wait_for_line(words);
+    assert!(!relay.output().contains("not usable"), "{}", relay.output());
+}
+
+#[test]
 #[ignore = "slow, needs: nats"]
 fn refusals_of_nats_are_named() {
     let users = |denied: &str| {

@@ -2,7 +2,7 @@
 //! `init`, `doctor` and `config plan` all look with [`examine_destinations`].
 //!
 //! Invariant: nothing is sent or created, and only what a broker has shown is refused. A
-//! destination that cannot be examined is left to the relay, which examines it before it sends.
+//! destination that does not answer is left to the relay, which examines it before it sends.
 
 mod topics;
 
@@ -12,7 +12,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use postrider_adapter::OpenSource;
 use postrider_core::safety::refuse_unsafe;
-use postrider_core::{Error, ErrorKind, Notice, Result, Sink, Step, Topic, codes, lock};
+use postrider_core::{
+    Code, Error, ErrorKind, Level, Notice, Result, Sink, Step, Topic, codes, lock,
+};
 use tokio::time::{Instant, timeout};
 
 use crate::config::{AdapterSection, Config, SinkConfig};
@@ -63,7 +65,7 @@ pub async fn examine_destinations(
 pub struct Verdict {
     /// For each sink that would wait, the relay's error.
     pub refusals: Vec<Notice>,
-    /// The accepted findings, and the destinations that could not be examined.
+    /// The accepted findings, the likely risks, and what could not be examined.
     pub notes: Vec<Notice>,
 }
 
@@ -85,6 +87,8 @@ impl Inspector {
         let mut verdict = Verdict::default();
         for (sink, mut notices, result) in all.await {
             let prefix = format!("sink {}: ", sink.options.name);
+            let doubts = notices.iter().filter(|notice| notice.code.is_some_and(is_doubt));
+            verdict.notes.extend(doubts.map(|notice| notice.clone().prefixed(&prefix)));
             notices.retain(|notice| notice.code.is_some_and(|code| code.step == Step::Safety));
             match refuse_unsafe(notices, &sink.list_accepted()) {
                 Ok(accepted) => verdict.notes.extend(
@@ -97,7 +101,7 @@ impl Inspector {
             // The broker has answered, and lacks what the sink needs to be safe.
             if error.kind() == ErrorKind::Unsupported {
                 verdict.refusals.push(why.prefixed(&prefix));
-            } else {
+            } else if !is_created_by_relay(sink, &error) {
                 let text = format!("{prefix}the destination was not checked: {}", why.problem());
                 let remedy = "the relay checks it before it sends, and so does postrider doctor";
                 verdict.notes.push(Notice::from(text).with_remedy(remedy));
@@ -138,4 +142,17 @@ impl Inspector {
         let _ = timeout(CLOSE_TIMEOUT, sink.close()).await;
         found
     }
+}
+
+/// Returns whether a finding leaves the destination's safety in doubt, although the sink sends: a
+/// warning about this particular set-up, or a check that the login may not make.
+fn is_doubt(code: &Code) -> bool {
+    code.step == Step::Optional && (code.level == Level::Warning || code.id.ends_with(".unchecked"))
+}
+
+/// Returns whether the error is about a missing destination that the relay will create.
+fn is_created_by_relay(config: &SinkConfig, error: &Error) -> bool {
+    let AdapterSection { adapter, section, .. } = &config.chosen;
+    error.code() == Some(codes::SINK_DESTINATION)
+        && adapter.creating_key().is_some_and(|key| section.find(key) == Some(true))
 }

@@ -1,4 +1,4 @@
-//! Finds the topics in the outbox, for a sink whose destination depends on the event.
+//! Finds the topics that await a sink whose destination depends on the event.
 //!
 //! Invariant: the work is bounded, however large the outbox is. So a rare topic may be missed.
 
@@ -6,13 +6,18 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use postrider_adapter::OpenSource;
-use postrider_core::{BatchLimit, Entry, PartitionId, Position, Result, Topic};
+use postrider_core::{
+    BatchLimit, DeadLetterFilter, DeadLetterState, Entry, PartitionId, Position, Result, Topic,
+};
 
 use crate::config::{AdapterSection, SinkConfig};
 
 const PAGE: BatchLimit = BatchLimit { records: 512, bytes: 1024 * 1024 };
 /// This is about 20,000 small events, which a database returns within a second.
 const MAX_PAGES: usize = 40;
+/// A page of dead letters has no limit in bytes, so it is short.
+const LETTERS_PER_PAGE: usize = 16;
+const MAX_LETTER_PAGES: usize = 64;
 /// Each topic may cost a request to the broker.
 const MAX_TOPICS: usize = 200;
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -25,12 +30,15 @@ pub fn is_varying(sink: &SinkConfig) -> bool {
 }
 
 /// Returns the topics of the sink's next events and of the oldest events, as far as they pass its
-/// filter. Returns none unless the sink [is varying](is_varying).
+/// filter, and those of the dead letters that it will send. Returns none unless the sink
+/// [is varying](is_varying).
 pub async fn read_topics(opened: &OpenSource, sink: &SinkConfig) -> Vec<Topic> {
     let mut topics = Vec::new();
     if is_varying(sink) && opened.tables.is_none() {
         // The topics that were found before a failure are still worth examining.
         let _ = tokio::time::timeout(READ_TIMEOUT, collect(opened, sink, &mut topics)).await;
+        let letters = collect_from_letters(opened, sink, &mut topics);
+        let _ = tokio::time::timeout(READ_TIMEOUT, letters).await;
     }
     topics
 }
@@ -45,9 +53,7 @@ async fn collect(opened: &OpenSource, sink: &SinkConfig, topics: &mut Vec<Topic>
         let Ok(page) = opened.feed.read(&partition, &after, PAGE).await else { continue };
         let events = page.entries.iter().filter_map(Entry::event);
         for event in events.filter(|event| sink.options.filter.is_match(event)) {
-            if topics.len() < MAX_TOPICS && !topics.contains(event.topic()) {
-                topics.push(event.topic().clone());
-            }
+            add_topic(topics, event.topic());
         }
         let is_head = opened.feed.is_head(&page, &after);
         pages += usize::from(!is_head);
@@ -58,6 +64,34 @@ async fn collect(opened: &OpenSource, sink: &SinkConfig, topics: &mut Vec<Topic>
         }
     }
     Ok(())
+}
+
+/// A relay may store the events that wait as dead letters, and retention then prunes the originals.
+async fn collect_from_letters(
+    opened: &OpenSource,
+    sink: &SinkConfig,
+    topics: &mut Vec<Topic>,
+) -> Result<()> {
+    for state in [DeadLetterState::Requeued, DeadLetterState::Waiting] {
+        let consumer = Some(sink.options.name.clone());
+        let filter = DeadLetterFilter { consumer, state: Some(state), ..Default::default() };
+        let mut after = None;
+        for _ in 0..MAX_LETTER_PAGES {
+            let page = opened.store.dead_letters.list(&filter, after, LETTERS_PER_PAGE).await?;
+            let Some(last) = page.last() else { break };
+            after = Some(last.id);
+            for event in page.iter().filter_map(|letter| letter.entry.event()) {
+                add_topic(topics, event.topic());
+            }
+        }
+    }
+    Ok(())
+}
+
+fn add_topic(topics: &mut Vec<Topic>, topic: &Topic) {
+    if topics.len() < MAX_TOPICS && !topics.contains(topic) {
+        topics.push(topic.clone());
+    }
 }
 
 /// Returns the start of the outbox, and the sink's checkpoints.
