@@ -20,8 +20,8 @@ postrider_core::codes! {
             "the sink can add events only to a Redis key of type stream"
             or "rename or delete the Redis key, or set `stream` to another one";
         Safety Problem REDIS_PERSISTENCE "redis.persistence" "a restart loses confirmed events"
-            or "run CONFIG SET appendonly yes and CONFIG SET appendfsync always, and only then add \
-                the same settings to redis.conf";
+            or "run CONFIG SET appendonly yes, then CONFIG SET appendfsync always, and only then \
+                add the same settings to redis.conf";
         Safety Problem REDIS_FSYNC "redis.fsync" "a power cut loses confirmed events"
             or "run CONFIG SET appendfsync always, and add the same setting to redis.conf";
         Safety Problem REDIS_REWRITE "redis.rewrite"
