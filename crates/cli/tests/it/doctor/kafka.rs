@@ -99,7 +99,7 @@ fn a_single_broker_with_kafkas_defaults_gets_both_remedies() {
     let broker = Tenant::join(&cluster);
     let sink = describe_sink(broker.address, &create_topic(&broker, "orders"));
     let installation = start(&format!("{sink}\ntransactions = false"));
-    installation.expect_healthy();
+    assert_eq!(installation.expect_clean().get("kafka.transactions", "result"), "not-made");
     installation.configure(SQLITE, &sink);
     let remedies = ["transaction.state.log.replication.factor", "transactions = false"];
     expect_refusal(&installation, "kafka.transactions", &remedies);

@@ -3,7 +3,6 @@
 //! Invariant: what is asserted about order holds for both isolation levels of a consumer.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -251,16 +250,17 @@ async fn a_request_that_is_delayed_across_a_restart_lands_last_only_without_tran
     wait::until("the late request is stored", is_last).await;
 }
 
-/// A relay that is paused after its first look at the lease, and wakes when the lease is gone.
-struct PausedRelay(AtomicUsize);
+/// A relay that is paused while it takes the transactional id, and wakes when its lease is gone.
+/// The function says whether the id has been taken.
+struct PausedRelay<F>(F);
 
-impl Sender for PausedRelay {
+impl<F: Fn() -> bool + Send + Sync> Sender for PausedRelay<F> {
     fn name(&self) -> &str {
         Lease::NAME
     }
 
     fn has_lease(&self) -> bool {
-        self.0.fetch_add(1, SeqCst) == 0
+        !self.0()
     }
 }
 
@@ -272,7 +272,8 @@ async fn a_relay_that_wakes_and_fences_its_successor_sends_nothing_and_stops_nob
     deliver_as(&old, Some(&lease), &events[..1]).await;
     deliver_as(&new, Some(&lease), &events[1..3]).await;
     let inits = route.proxy.plan().inits;
-    let late = publish_as(&old, Some(&PausedRelay(0.into())), &events[1..2], PATIENCE).await;
+    let paused = PausedRelay(|| route.proxy.plan().inits > inits);
+    let late = publish_as(&old, Some(&paused), &events[1..2], PATIENCE).await;
     assert_eq!(expect_first_failed(&late).kind(), ErrorKind::Fenced);
     assert!(route.proxy.plan().inits > inits, "it has fenced its successor");
     route.assert_newest_is_last(&events[..3]).await;
