@@ -20,11 +20,14 @@ use crate::waves::Waves;
 /// The most events in one `publish` call without transactions: enough to hide a round trip at full
 /// rate.
 const BATCH_RECORDS: usize = 1_024;
-/// The same with transactions. A partition has only one call at a time, and each call also waits
-/// for its commit.
-const TRANSACTION_RECORDS: usize = 8_192;
-/// The most bytes in one `publish` call: a few batches of the client's default size.
+/// The most bytes in such a call: a few batches of the client's default size.
 const BATCH_BYTES: usize = 4 << 20;
+/// The most events in a call with transactions. A partition has only one call at a time, and each
+/// call also waits for its commit, so small calls leave the brokers idle.
+const TRANSACTION_RECORDS: usize = 4_096;
+/// The most bytes in such a call. The relay counts `Event::OVERHEAD_BYTES` for each event, so this
+/// also limits a call of small events. Twice as much is hardly faster, and takes 10 MiB more.
+const TRANSACTION_BYTES: usize = 8 << 20;
 /// How many `publish` calls one partition may have in flight without transactions.
 const IN_FLIGHT: usize = 4;
 
@@ -62,7 +65,7 @@ impl Sink for Kafka {
             // Each topic has its own size limit.
             max_event_bytes: None,
             max_batch_records: if has_transactions { TRANSACTION_RECORDS } else { BATCH_RECORDS },
-            max_batch_bytes: BATCH_BYTES,
+            max_batch_bytes: if has_transactions { TRANSACTION_BYTES } else { BATCH_BYTES },
             // A partition has at most one open transaction.
             max_in_flight: if has_transactions { 1 } else { IN_FLIGHT },
             chain: if has_transactions { Chain::Many } else { Chain::InTurn },
