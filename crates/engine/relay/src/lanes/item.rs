@@ -27,13 +27,23 @@ pub(crate) struct Item {
     pub(crate) sendable: bool,
     /// Whether an operator has paused the event's key or skipped the event.
     pub(crate) withheld: bool,
+    /// Whether the item is a copy of a dead letter that an operator has since skipped or dropped.
+    pub(crate) withdrawn: bool,
     pub(super) next: Option<usize>,
 }
 
 impl Item {
     /// Creates an item that may be sent, and has had no attempt.
     pub(crate) fn new(entry: Entry, origin: Origin) -> Self {
-        Self { entry, origin, earlier_attempts: 0, sendable: true, withheld: false, next: None }
+        Self {
+            entry,
+            origin,
+            earlier_attempts: 0,
+            sendable: true,
+            withheld: false,
+            withdrawn: false,
+            next: None,
+        }
     }
 
     /// Returns the item's sequence number in the window. Dead letters that are being sent again
@@ -56,6 +66,6 @@ impl Item {
     }
 
     pub(super) fn can_be_sent(&self) -> bool {
-        self.sendable && !self.withheld
+        self.sendable && !self.withheld && !self.withdrawn
     }
 }

@@ -194,12 +194,25 @@ impl Lanes {
     }
 
     /// Sets anew which entries must not be sent because an operator has paused their key or skipped
-    /// them. If such an entry is first in a waiting lane, the lane becomes ready, so that the
-    /// control takes effect at once.
+    /// them.
     pub(crate) fn withhold(&mut self, is_withheld: impl Fn(&Entry) -> bool) {
         self.items.iter_mut().for_each(|(_, item)| item.withheld = is_withheld(&item.entry));
+        self.apply_marks();
+    }
+
+    /// Marks the copies of these dead letters, so that they leave their lanes without being sent.
+    pub(crate) fn withdraw(&mut self, ids: &HashSet<DeadLetterId>) {
+        for (_, item) in &mut self.items {
+            item.withdrawn |= matches!(item.origin, Origin::DeadLetter(id) if ids.contains(&id));
+        }
+        self.apply_marks();
+    }
+
+    /// Makes each waiting lane ready whose first item an operator has stopped, so that this takes
+    /// effect at once.
+    fn apply_marks(&mut self) {
         self.unsendable = self.items.iter().filter(|(_, item)| !item.can_be_sent()).count();
-        for lane in self.list_waiting(|item| item.withheld) {
+        for lane in self.list_waiting(|item| item.withheld || item.withdrawn) {
             self.make_ready(lane);
         }
     }

@@ -21,6 +21,7 @@ mod release_schedule;
 mod set_aside;
 mod settle;
 mod sweep;
+mod withdrawals;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -60,6 +61,7 @@ use phase::{DrainReason, Phase};
 use publisher::Publisher;
 use release::ReleaseReader;
 use set_aside::ScanTimer;
+use withdrawals::WithdrawalReader;
 
 pub(crate) use phase::Exit;
 
@@ -122,6 +124,7 @@ struct Pipeline {
     // Dead letters.
     letters: LetterState,
     releases: ReleaseReader,
+    withdrawals: WithdrawalReader,
 
     // From outcomes to the checkpoint.
     window: Window,
@@ -178,6 +181,7 @@ impl Pipeline {
             scans: ScanTimer::new(now),
             letters: LetterState::new(blocking, context.budget.bytes()),
             releases: ReleaseReader::new(&context.writer),
+            withdrawals: WithdrawalReader::new(&context.writer),
             window: Window::default(),
             ops: StoreOps::new(context.writer.clone(), blocking),
             checkpoints: CheckpointTimer::new(
@@ -247,6 +251,9 @@ impl Pipeline {
             },
             result = looked_up => self.handle_lookup(result),
             result = &mut self.releases.read => self.handle_released(result),
+            result = &mut self.withdrawals.read => {
+                self.withdrawals.accept(result, &mut self.lanes, writer.clock.elapsed());
+            }
             page = next_page, if running => self.handle_page(page),
             () = self.outage.wait_for_end() => {}
             () = writer.clock.sleep(wait) => {}
@@ -286,6 +293,7 @@ impl Pipeline {
         let is_ending = matches!(self.phase, Phase::Draining { .. } | Phase::Ended(_));
         self.checkpoints.queue_if_due(&mut self.window, &mut self.ops, is_ending, now);
         self.poll_released(now);
+        self.withdrawals.poll(&self.lanes, &self.context.writer, now);
     }
 
     /// Returns when the loop must wake up if nothing happens before.
@@ -298,6 +306,7 @@ impl Pipeline {
             self.is_waiting_for_rate().then(|| now + REPORT_EVERY),
             // This is `None` during a write, whose end wakes the loop anyway.
             self.release_due_at(),
+            self.withdrawals.due_at,
             self.next_probe_at(now),
             self.calls.next_call_at(&self.outage.circuit, &self.lanes, now),
         ];

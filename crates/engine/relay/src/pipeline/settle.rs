@@ -422,9 +422,16 @@ impl Pipeline {
     }
 
     /// Turns a lane's first event into a dead letter if an operator has paused its key or skipped
-    /// it. Returns whether it did. The dead letter keeps its key's order, like that of a refused
-    /// event.
+    /// it, or forgets it if it is withdrawn. Returns whether it did either. The dead letter keeps
+    /// its key's order, like that of a refused event.
     pub(super) fn withhold_head(&mut self, lane: LaneId) -> bool {
+        if self.lanes.head(lane).withdrawn {
+            self.letters.schedule.record_removed();
+            if let (_, true) = self.lanes.pop(lane) {
+                self.lanes.make_ready(lane);
+            }
+            return true;
+        }
         let entry = &self.lanes.head(lane).entry;
         let Some(active) = self.withheld.find(entry) else { return false };
         if let Control::PauseKey { key, .. } = &active.control {

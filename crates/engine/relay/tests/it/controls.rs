@@ -7,7 +7,7 @@ use std::time::Duration;
 use postrider_conformance::samples::{consumer, event, group, number, relay};
 use postrider_core::{
     Action, BatchLimit, Control, DeadLetterFilter, DeadLetterState, DeadLetters, Error, ErrorKind,
-    Feed, History, Key, Leases, OnFailure, PartitionId, Position, Sink,
+    EventId, Feed, History, Key, Leases, OnFailure, PartitionId, Position, Sink,
 };
 use postrider_relay::{Relay, SinkOptions};
 use postrider_sink_memory::{Fault, MemorySink};
@@ -355,4 +355,61 @@ async fn a_paused_sink_does_not_keep_others_from_raised_partitions() {
     set(&fixture, &[]).await;
     fixture.wait_until("the paused sink catches up", |_| other.delivered() == 200).await;
     relay.stop().await;
+}
+
+/// Parks the first of two events of each key, and requeues it while it fails again and again.
+async fn retry_letters(keys: u64) -> (Fixture, RunningRelay, Vec<EventId>) {
+    let fixture = Fixture::new(1);
+    let events = Vec::from_iter((0..2 * keys).map(|n| event(&format!("k{}", n % keys), n)));
+    let mut ids = fixture.store.append(&events).expect("appended");
+    ids.truncate(keys as usize);
+    let fail = |kind| {
+        ids.iter().for_each(|id| fixture.sink.fail_event(*id, u32::MAX, Fault::Refuse(kind)))
+    };
+    fail(ErrorKind::Permanent);
+    let relay = fixture.start_relay("a");
+    fixture.wait_for_letters(events.len()).await;
+    sleep(MINUTE).await;
+    fail(ErrorKind::Transient);
+    fixture.store.requeue(&DeadLetterFilter::default()).await.expect("requeued");
+    sleep(MINUTE).await;
+    (fixture, relay, ids)
+}
+
+/// Lets the events succeed after one more failure, and waits for longer than any backoff.
+async fn heal(fixture: &Fixture, ids: &[EventId]) {
+    ids.iter().for_each(|id| fixture.sink.fail_event(*id, 1, Fault::Refuse(ErrorKind::Transient)));
+    sleep(30 * MINUTE).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_letter_that_is_being_retried_is_not_sent_after_its_skip_or_drop() {
+    // With 300 keys the memory is full, so the store is not asked for further dead letters.
+    for (keys, is_dropped) in [(1, false), (1, true), (300, false), (300, true)] {
+        let (fixture, relay, ids) = retry_letters(keys).await;
+        let state = Some(DeadLetterState::Requeued);
+        let filter = DeadLetterFilter { state, ..DeadLetterFilter::default() };
+        let store = &fixture.store;
+        let changed = if is_dropped { store.discard(&filter) } else { store.skip(&filter) };
+        assert_eq!(changed.await.expect("changed"), keys);
+        sleep(OBEY).await;
+        heal(&fixture, &ids).await;
+        relay.stop().await;
+        let mut sent = Vec::from_iter(fixture.sink.deliveries().iter().map(|it| number(&it.event)));
+        sent.sort_unstable();
+        assert_eq!(sent, Vec::from_iter(keys..2 * keys), "{keys} keys, dropped: {is_dropped}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drop_of_a_waiting_letter_stops_only_that_letter() {
+    let (fixture, relay, ids) = retry_letters(2).await;
+    let state = Some(DeadLetterState::Waiting);
+    let filter = DeadLetterFilter { key: Some(key("k0")), state, ..DeadLetterFilter::default() };
+    assert_eq!(fixture.store.discard(&filter).await.expect("dropped"), 1);
+    sleep(OBEY).await;
+    heal(&fixture, &ids).await;
+    relay.stop().await;
+    assert_eq!([fixture.first_arrivals("k0"), fixture.first_arrivals("k1")], [vec![0], vec![1, 3]]);
+    assert_eq!((fixture.count_duplicates(), fixture.dead_letters().await.len()), (0, 0));
 }
