@@ -279,7 +279,7 @@ groups:
           runbook: docs/runbook.md#postriderpaused
           description: |
             A sink, partition or key has been paused for an hour. `postrider history` shows who paused it, and the
-            `--reason` if one was given. To end the sink's pauses, run `postrider resume --sink NAME`.
+            `--reason` if one was given. `postrider status` prints the command that ends each pause.
       - alert: PostriderDrained
         expr: postrider_drained == 1
         for: 1h

@@ -87,7 +87,8 @@ impl Operator {
             0 => &["pause", "--sink", sink],
             1 => &["pause", "--partition", &partition],
             2 => &["pause", "--key", &key],
-            3..=5 => &["resume"],
+            3 => &["resume"],
+            4 | 5 => &["resume", "--all"],
             6 | 7 => {
                 self.change_file(relay)?;
                 // It may have died a moment ago.
@@ -136,7 +137,7 @@ impl Operator {
         self.command.as_mut().map(Child::wait).transpose().context("wait for a command")?;
         let wait = Wait::new("the command succeeds", HEAL_WITHIN);
         let relays = self.drained.iter().map(|name| vec!["resume", "--relay", name]);
-        for args in relays.chain([vec!["resume"]]) {
+        for args in relays.chain([vec!["resume", "--all"]]) {
             while !self.spawn(&args)?.wait().context("wait for a command")?.success() {
                 wait.pause().with_context(|| format!("run {args:?}"))?;
             }

@@ -26,22 +26,28 @@ Examples:
     Pause(PauseArgs),
     /// Resume paused delivery, or let a drained relay work again
     #[command(after_help = "\
+It ends the pauses that postrider pause sets with the same flags. Other pauses stay in force.
+
 Examples:
-  postrider resume                    end every pause
+  postrider resume                    end the pauses of whole sinks
   postrider resume --key order-17     send its waiting events, in order
+  postrider resume --all              end every pause
   postrider resume --relay web-1-812-3fa94c1e")]
     Resume {
         /// Let this drained relay take partitions again; pauses stay in force
         #[arg(long, conflicts_with_all = ["sink", "partition", "key"])]
         #[arg(conflicts_with_all = ["dry_run", "all_members", "labels"])]
         relay: Option<RelayId>,
+        /// Also end the pauses of single partitions and keys
+        #[arg(long, conflicts_with_all = ["relay", "partition", "key"])]
+        all: bool,
         #[command(flatten)]
         args: PauseArgs,
     },
     /// Skip one event that blocks its key; the event is kept as a skipped dead letter
     #[command(after_help = "\
 postrider status prints this command for an event that keeps failing.
-postrider dead-letters requeue undoes a skip.
+postrider dead-letters requeue --id N undoes a skip.
 
 Example:
   postrider skip --partition 3/8 --position 01JFX6V3B00000000000000000 --reason 'ticket 4711'")]

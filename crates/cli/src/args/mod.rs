@@ -384,7 +384,7 @@ pub(crate) enum DeadLettersCommand {
         #[arg(long)]
         payload: bool,
     },
-    /// Send parked and skipped dead letters again with their ids; skipped ones lose their order
+    /// Send parked dead letters again with their ids; skipped ones need --id or --state skipped
     Requeue(SettleArgs),
     /// Skip parked dead letters: they are kept, and later events of their keys are delivered
     Skip(SettleArgs),

@@ -68,10 +68,10 @@ pub(super) fn run(
     };
     match command {
         ControlCommand::Pause(args) => pause::run(Verb::Pause, &deployment, &args, output),
-        ControlCommand::Resume { relay: None, args } => {
-            pause::run(Verb::Resume, &deployment, &args, output)
+        ControlCommand::Resume { relay: None, all, args } => {
+            pause::run(if all { Verb::ResumeAll } else { Verb::Resume }, &deployment, &args, output)
         }
-        ControlCommand::Resume { relay: Some(relay), args } => {
+        ControlCommand::Resume { relay: Some(relay), args, .. } => {
             let ended = block_on(end_drain(&deployment, control.as_ref(), &relay, &args))?;
             print_controls("resumed", &ended, output).map(|()| ExitCode::SUCCESS)
         }

@@ -250,11 +250,16 @@ async fn settle(
     let opened = open(config).await?;
     let operator = Operator::from_local_user(&opened, config, reason);
     let mut skipped = 0;
-    if verb == SettleAction::Requeue && filter.state.is_none() {
+    let state = verb.narrow(filter).state;
+    if verb == SettleAction::Requeue && filter.state.is_none_or(|it| it == DeadLetterState::Skipped)
+    {
         let filter = DeadLetterFilter { state: Some(DeadLetterState::Skipped), ..filter.clone() };
         skipped = operator.plan_settle(verb, &filter).await?;
     }
     let (name, which) = match verb {
+        SettleAction::Requeue if state == Some(DeadLetterState::Parked) => {
+            ("requeued", "is parked")
+        }
         SettleAction::Requeue => ("requeued", "is parked or skipped"),
         SettleAction::Skip => ("skipped", "is parked or requeued"),
         SettleAction::Drop => ("dropped", "exists"),
@@ -273,11 +278,13 @@ async fn settle(
     if count == 0 && unreadable.count == 0 {
         summary += &format!(": the filter selects no dead letter that {which}");
     }
-    let warning = (skipped > 0).then(|| {
-        format!(
-            "{skipped} had been skipped, and may arrive after later events of the same key; \
-             --state parked leaves skipped events out"
-        )
+    let warning = (skipped > 0).then(|| match state {
+        Some(DeadLetterState::Parked) => {
+            format!("left out: {skipped} skipped; to send a skipped event, add --state skipped")
+        }
+        _ => {
+            format!("{skipped} had been skipped, and may arrive after later events of the same key")
+        }
     });
     // If `--id` was given and nothing changed, the user has made a mistake, so the command fails.
     let has_failed = !filter.ids.is_empty() && count == 0;

@@ -20,6 +20,7 @@ use crate::output::Output;
 pub(super) enum Verb {
     Pause,
     Resume,
+    ResumeAll,
 }
 
 impl Verb {
@@ -27,7 +28,7 @@ impl Verb {
     fn words(self) -> [&'static str; 2] {
         match self {
             Self::Pause => ["pause", "paused"],
-            Self::Resume => ["resume", "resumed"],
+            Self::Resume | Self::ResumeAll => ["resume", "resumed"],
         }
     }
 }
@@ -47,7 +48,7 @@ pub(super) fn run(
         let opened = open(config).await?;
         let operator = Operator::from_local_user(&opened, config, args.why.reason.as_deref());
         let controls = change(verb, &operator, args, turn.mode).await?;
-        let has_resumed = verb == Verb::Resume && turn.mode == Mode::Apply;
+        let has_resumed = verb != Verb::Pause && turn.mode == Mode::Apply;
         let shows_rest = has_resumed && turn.is_alone && !output.json;
         let remaining = if shows_rest { list_pauses(&operator).await } else { Ok(Vec::new()) };
         Ok(Changed { verb, mode: turn.mode, controls, remaining })
@@ -96,6 +97,8 @@ async fn change(
         (Verb::Pause, Mode::Apply) => operator.pause(&scope).await,
         (Verb::Resume, Mode::DryRun) => operator.plan_resume(&scope).await,
         (Verb::Resume, Mode::Apply) => operator.resume(&scope).await,
+        (Verb::ResumeAll, Mode::DryRun) => operator.plan_resume_all(&scope).await,
+        (Verb::ResumeAll, Mode::Apply) => operator.resume_all(&scope).await,
     }
 }
 

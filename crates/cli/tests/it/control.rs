@@ -126,6 +126,25 @@ fn sinks_and_keys_are_paused_on_the_log_of_postgres() {
 }
 
 #[test]
+fn a_resume_ends_only_what_the_same_pause_sets() {
+    let home = configure(&[SQLITE, &format_file_sink("a", "a.jsonl"), QUIET]);
+    let run = |words: &str| home.postrider(&Vec::from_iter(words.split(' '))).expect(0).out;
+    run("pause --key=-it's");
+    run("pause --partition 1/2");
+    for flags in ["", " --sink a"] {
+        run(&format!("pause{flags}"));
+        let resumed = run(&format!("resume{flags}"));
+        assert_eq!(resumed.matches("resumed: ").count(), 1, "{resumed}");
+        for flags in ["--key='-it'\\''s'", "--partition 1/2"] {
+            assert!(resumed.contains(&format!("resume --sink a {flags} ends")), "{resumed}");
+        }
+    }
+    assert!(run("resume").starts_with("nothing was resumed"));
+    assert_eq!(run("resume --all").matches("resumed: ").count(), 2);
+    assert!(!run("status").contains("was paused"));
+}
+
+#[test]
 fn unknown_names_are_refused_with_the_known_ones() {
     let home = configure(&[SQLITE, &format_file_sink("a", "a.jsonl"), QUIET]);
     let refuse = |args: &[&str], text| drop(home.postrider(args).expect(2).expect_stderr(&[text]));

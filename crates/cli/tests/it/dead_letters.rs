@@ -111,15 +111,33 @@ fn a_skipped_event_stays_visible_and_a_dropped_one_is_counted() {
 }
 
 #[test]
-fn a_requeue_warns_if_it_includes_a_skipped_event() {
+fn a_requeue_takes_a_skipped_event_only_if_it_is_told_to() {
     let (home, receiver, _relay) = with_a_parked_key();
     home.postrider(&["dead-letters", "skip", "--all", "--yes"]).expect(0);
     eventually("the key goes on", || (receiver.accepted().len() == 3).then_some(()));
     let parked = home.postrider(&["dead-letters", "requeue", "--key", "a", "--state", "parked"]);
     assert!(parked.out.starts_with("0 requeued") && !parked.err.contains("skipped"));
-    let all = home.postrider(&["dead-letters", "requeue", "--key", "a"]).expect(0);
-    assert_eq!(all.out, "1 requeued\n");
-    all.expect_stderr(&["1 had been skipped", "--state parked"]);
+    for filter in ["--key=a", "--all"] {
+        let plain = home.postrider(&["dead-letters", "requeue", filter]).expect(0);
+        assert!(plain.out.starts_with("0 requeued"), "{}", plain.out);
+        plain.expect_stderr(&["left out: 1 skipped", "--state skipped"]);
+    }
+    let by_id = home.postrider(&["dead-letters", "requeue", "--id=1", "--dry-run"]).expect(0);
+    assert_eq!(by_id.out, "1 would be requeued\n");
+    let told = home.postrider(&["dead-letters", "requeue", "--state", "skipped"]).expect(0);
+    assert_eq!(told.out, "1 requeued\n");
+    told.expect_stderr(&["1 had been skipped"]);
+}
+
+#[test]
+fn a_resume_leaves_an_event_parked_that_the_receiver_refused() {
+    let (home, _receiver, _relay) = with_a_parked_key();
+    let list = || home.postrider(&["dead-letters", "list", "--json"]).expect(0).json_lines();
+    let before = list();
+    home.postrider(&["resume", "--key", "a"]).expect(0);
+    home.postrider(&["pause", "--key", "a"]).expect(0);
+    home.postrider(&["resume", "--key", "a"]).expect(0);
+    assert_eq!(list(), before);
 }
 
 #[test]

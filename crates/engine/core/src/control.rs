@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ConsumerName, GroupName, Key, PartitionId, Position, RelayId};
 
+/// Begins the reason of a dead letter that a pause of its key has parked. It is a stored format.
+pub(crate) const PAUSE_MARK: &str = "the key was paused ";
+
 /// One instruction that stays in force until it is removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
@@ -110,5 +113,11 @@ impl ActiveControl {
             "" => format!("by {}", self.actor),
             reason => format!("by {} ({reason})", self.actor),
         }
+    }
+
+    /// Formats the reason of a dead letter that this pause of a key parks.
+    pub fn to_pause_reason(&self) -> String {
+        let origin = self.describe_origin();
+        format!("{PAUSE_MARK}{origin}; run postrider resume --key to deliver its events")
     }
 }

@@ -16,6 +16,7 @@
 use async_trait::async_trait;
 
 use crate::codes::LETTERS_OVERSIZE;
+use crate::control::PAUSE_MARK;
 use crate::store::CountedBy;
 use crate::{
     AttemptLog, BatchLimit, ConsumerName, Entry, Error, Event, EventId, EventType, HeldLease, Key,
@@ -180,6 +181,11 @@ impl DeadLetterHead {
     /// See [`DeadLetter::reason_text`].
     pub fn reason_text(&self) -> &str {
         find_reason_text(&self.reason)
+    }
+
+    /// Returns whether the event was last parked by a pause of its key, and not by a failure.
+    pub fn is_parked_by_pause(&self) -> bool {
+        self.reason.starts_with(PAUSE_MARK)
     }
 }
 

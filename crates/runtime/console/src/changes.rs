@@ -23,6 +23,8 @@ const POSITION: Param = Param::new(
     Input::Text,
     "You can find the position on the event's page.",
 );
+const ALL_PAUSES: Param =
+    Param::new("all", "", Input::Switch, "Also ends the pauses of single partitions and keys.");
 const CONSUMER: Param = Param::new("consumer", "Consumer", Input::Text, "");
 
 const PAUSE: Change = Change {
@@ -43,7 +45,9 @@ pub(crate) const CHANGES: &[Change] = &[
         id: "resumeDelivery",
         path: "/resume",
         title: "Resume delivery",
-        doc: "Ends every pause that matches. The events that waited are delivered in order.",
+        doc: "Ends the pause of this sink, partition or key, and no other pause. The events that \
+              waited are delivered in order.",
+        params: &[SINK, PARTITION, KEY, ALL_PAUSES, REASON],
         run: |call| Box::pin(resume(call)),
         ..PAUSE
     },
@@ -197,9 +201,15 @@ async fn pause(call: &Call) -> Result<Outcome> {
 }
 
 async fn resume(call: &Call) -> Result<Outcome> {
-    let ended = call.build_operator()?.resume(&read_scope(call)?).await?;
-    // Offer no undo. Resuming a whole sink may have ended only the pause of one key, and pausing
-    // that sink again would stop more than was paused before.
+    let operator = call.build_operator()?;
+    let scope = read_scope(call)?;
+    let ended = if call.params.is_on("all") {
+        operator.resume_all(&scope).await?
+    } else {
+        operator.resume(&scope).await?
+    };
+    // Offer no undo. Resuming every sink may have ended the pause of only one, and pausing them
+    // again would stop more than was paused before.
     Ok(Outcome { undo: None, ..describe_controls(call, "Resumed", &ended, "") })
 }
 

@@ -14,27 +14,36 @@ use serde_json::Value as Json;
 use crate::config::Config;
 use crate::error::{SourceContext, Usage};
 use crate::history_format::format_tables_suffix;
+use crate::reason::quote_word;
 use crate::rename::is_rename_guard;
 pub use crate::unreadable::Unreadable;
 
 /// The maximum number of skip controls that are stored for relays to obey when they reach the
 /// event. One more skip replaces the oldest.
 const MAX_SKIPS: usize = 20;
+/// The most parked dead letters of one key that a resume reads. A pause parks one for each sink.
+const MAX_PARKED_OF_KEY: usize = 1_000;
 
-/// What `pause` and `resume` apply to. All given parts must match.
+/// What `pause` and `resume` apply to.
 #[derive(Debug, Clone, Default)]
 pub struct Scope {
     /// The sink to pause or resume. `None` means every sink.
     pub sink: Option<ConsumerName>,
-    /// The partition to pause or resume. `None` means every partition.
+    /// The partition to pause or resume, instead of the whole sink.
     pub partition: Option<PartitionId>,
-    /// The key to pause or resume. `None` means every key.
+    /// The key to pause or resume, instead of the whole sink.
     pub key: Option<Key>,
 }
 
 impl Scope {
-    /// Returns whether `control` is a pause that a resume of this scope ends.
+    /// Returns whether `control` is a pause that a pause of this scope sets, and its resume ends.
     pub fn is_match(&self, control: &Control) -> bool {
+        let own = (self.partition.as_ref(), self.key.as_ref());
+        self.contains(control) && split_pause(control).is_some_and(|it| (it.1, it.2) == own)
+    }
+
+    /// Returns whether `control` is a pause of this scope, or of a partition or key within it.
+    fn contains(&self, control: &Control) -> bool {
         let Some((sink, partition, key)) = split_pause(control) else { return false };
         self.sink.as_ref().is_none_or(|own| own == sink)
             && self.partition.as_ref().is_none_or(|own| Some(own) == partition)
@@ -62,6 +71,14 @@ impl SettleAction {
             Self::Skip => &[Parked, Requeued],
             Self::Drop => &[Parked, Waiting, Requeued, Skipped],
         }
+    }
+
+    /// Returns what the action selects with `filter`. A skipped event was given up, and would
+    /// arrive out of order, so a requeue takes it only if the filter names its state or number.
+    pub fn narrow(self, filter: &DeadLetterFilter) -> DeadLetterFilter {
+        let is_parked_only = self == Self::Requeue && filter.ids.is_empty();
+        let state = filter.state.or(is_parked_only.then_some(DeadLetterState::Parked));
+        DeadLetterFilter { state, ..filter.clone() }
     }
 }
 
@@ -113,17 +130,33 @@ impl<'a> Operator<'a> {
 
     /// Returns the pauses that [`resume`](Self::resume) would remove.
     pub async fn plan_resume(&self, scope: &Scope) -> Result<Vec<Control>> {
+        let mut controls = self.plan_resume_all(scope).await?;
+        controls.retain(|control| scope.is_match(control));
+        Ok(controls)
+    }
+
+    /// Returns the pauses that [`resume_all`](Self::resume_all) would remove.
+    pub async fn plan_resume_all(&self, scope: &Scope) -> Result<Vec<Control>> {
         let mut controls = self.list_controls().await?;
         // Under its former name, a renamed sink would send all events again.
         controls.retain(|active| scope.sink.is_some() || !is_rename_guard(active));
         let controls = controls.into_iter().map(|active| active.control);
-        Ok(controls.filter(|control| scope.is_match(control)).collect())
+        Ok(controls.filter(|control| scope.contains(control)).collect())
     }
 
-    /// Removes the pauses that match `scope`, and requeues the events that were parked for a paused
-    /// key. Returns the removed pauses.
+    /// Removes the pauses that [`pause`](Self::pause) sets for `scope`, and returns them. Other
+    /// pauses stay in force.
     pub async fn resume(&self, scope: &Scope) -> Result<Vec<Control>> {
-        let ended = self.plan_resume(scope).await?;
+        self.end_pauses(scope, self.plan_resume(scope).await?).await
+    }
+
+    /// Works like [`resume`](Self::resume), and also removes the pauses of partitions and keys.
+    pub async fn resume_all(&self, scope: &Scope) -> Result<Vec<Control>> {
+        self.end_pauses(scope, self.plan_resume_all(scope).await?).await
+    }
+
+    /// Removes the pauses, and requeues the events that a key's pause has parked.
+    async fn end_pauses(&self, scope: &Scope, ended: Vec<Control>) -> Result<Vec<Control>> {
         if !ended.is_empty() {
             self.change("resume", describe_all(&ended), &|one| ended.contains(one), &[]).await?;
         }
@@ -133,11 +166,18 @@ impl<'a> Operator<'a> {
         });
         // A relay that crashed during an earlier resume may have left this key parked.
         let named = if ended.is_empty() { scope.key.clone() } else { None };
+        let letters = &self.opened.store.dead_letters;
         for (consumer, key) in keys.chain(named.map(|key| (scope.sink.clone(), key))) {
             let state = Some(DeadLetterState::Parked);
-            let filter = DeadLetterFilter { ids: Vec::new(), consumer, key: Some(key), state };
-            let requeued = self.opened.store.dead_letters.requeue(&filter).await;
-            let count = requeued.source_context("requeue the key's events")?;
+            let mut filter = DeadLetterFilter { ids: Vec::new(), consumer, key: Some(key), state };
+            let heads = letters.list_heads(&filter, None, MAX_PARKED_OF_KEY).await;
+            let heads = heads.source_context("read the key's dead letters")?;
+            filter.ids.extend(heads.iter().filter(|it| it.is_parked_by_pause()).map(|it| it.id));
+            if filter.ids.is_empty() {
+                continue;
+            }
+            let count =
+                letters.requeue(&filter).await.source_context("requeue the key's events")?;
             if ended.is_empty() && count > 0 {
                 self.record("requeue", describe_dead_letters(count, &filter)).await?;
             }
@@ -247,8 +287,10 @@ impl<'a> Operator<'a> {
         self.change("reload", detail, &is_old, std::slice::from_ref(&reload)).await
     }
 
-    /// Requeues, skips or drops the dead letters that match. Returns how many changed.
+    /// Requeues, skips or drops the dead letters that the action [selects](SettleAction::narrow).
+    /// Returns how many changed.
     pub async fn settle(&self, settle: SettleAction, filter: &DeadLetterFilter) -> Result<u64> {
+        let filter = &settle.narrow(filter);
         let letters = &self.opened.store.dead_letters;
         let (verb, count) = match settle {
             SettleAction::Requeue => ("requeue", letters.requeue(filter).await),
@@ -268,6 +310,7 @@ impl<'a> Operator<'a> {
         settle: SettleAction,
         filter: &DeadLetterFilter,
     ) -> Result<u64> {
+        let filter = &settle.narrow(filter);
         let mut count = 0;
         for &state in settle.list_states() {
             if filter.state.is_none_or(|own| own == state) {
@@ -289,7 +332,8 @@ impl<'a> Operator<'a> {
         if settle != SettleAction::Requeue {
             return Ok(Unreadable::default());
         }
-        let found = Unreadable::find(&*self.opened.store.dead_letters, filter).await;
+        let found =
+            Unreadable::find(&*self.opened.store.dead_letters, &settle.narrow(filter)).await;
         found.source_context("look for unreadable dead letters")
     }
 
@@ -413,6 +457,7 @@ pub fn read_host_name() -> String {
 /// Describes an active pause, and how to end it. `selection` is [`Config::format_selection`].
 pub fn describe_pause(active: &ActiveControl, selection: &str) -> Option<Notice> {
     let control = &active.control;
+    let (sink, partition, key) = split_pause(control)?;
     let origin = active.describe_origin();
     let remedy = if is_rename_guard(active) {
         format!(
@@ -420,10 +465,20 @@ pub fn describe_pause(active: &ActiveControl, selection: &str) -> Option<Notice>
              --sink NAME{selection} ends the pause"
         )
     } else {
-        format!("postrider resume{selection} ends the pause")
+        let parts = [
+            ("sink", Some(sink.as_str())),
+            ("partition", partition.map(PartitionId::as_str)),
+            ("key", key.map(Key::as_str)),
+        ];
+        let flags = parts.into_iter().filter_map(|(name, value)| {
+            // After a space, a value that begins with a hyphen would be read as a flag.
+            let separator = if value?.starts_with('-') { '=' } else { ' ' };
+            Some(format!(" --{name}{separator}{}", quote_word(value?)))
+        });
+        format!("postrider resume{}{selection} ends the pause", String::from_iter(flags))
     };
     let notice = codes::CONTROLS_PAUSED.notice(format!("{control} was paused {origin}"));
-    split_pause(control).map(|_| notice.with_remedy(remedy))
+    Some(notice.with_remedy(remedy))
 }
 
 /// The sink, the partition and the key that a pause names.

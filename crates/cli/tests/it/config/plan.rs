@@ -211,7 +211,7 @@ fn a_sink_that_is_renamed_beside_its_relay_keeps_its_place_dead_letters_and_paus
     assert_eq!(receiver.accepted().len(), 2);
 
     receiver.refuse_bodies_with(None);
-    home.postrider(&["resume"]).expect(0);
+    home.postrider(&["resume", "--key", "paused"]).expect(0);
     home.postrider(&["dead-letters", "requeue", "--all"]).expect(0);
     wait_for_accepted(&receiver, 5);
     stop(relay);
@@ -245,7 +245,7 @@ fn age_history(home: &Home) {
     file.execute("UPDATE postrider_history SET at_ms = at_ms - 200000", []).expect("aged");
     // A new entry makes the relays read the history again.
     home.postrider(&["pause", "--key", "k"]).expect(0);
-    home.postrider(&["resume"]).expect(0);
+    home.postrider(&["resume", "--key", "k"]).expect(0);
 }
 
 fn ask_surfaces(home: &Home, relay: &RunningProcess) -> BTreeMap<&'static str, String> {

@@ -220,7 +220,7 @@ fn the_remedies_for_one_member_run_as_printed_and_leave_the_others_alone() {
 
     fleet.run("pause --all-members").expect(0);
     let status = fleet.run("status").out;
-    assert!(status.contains("postrider resume --member t01 ends the pause"), "{status}");
+    assert!(status.contains("resume --sink webhook --member t01 ends the pause"), "{status}");
     fleet.edit("kind = 'webhook'", "name = 'new'\nkind = 'webhook'");
     let status = fleet.run("status --member t00").out;
     assert!(status.contains("postrider consumers remove \"webhook\" --member t00"), "{status}");

@@ -91,12 +91,13 @@ pub(super) fn check(home: &Home, source: &dyn Source, folder: &Folder) {
     let new = Event::list(FIRST_NEW, &KEYS);
     source.append(&new);
     if recorded.iter().any(|(kind, _)| *kind == "control") {
-        ask(home, "resume");
+        ask(home, "resume --all");
     }
     if recorded.iter().any(|(kind, _)| *kind == "later") {
         source.make_due();
     }
-    ask(home, "dead-letters requeue --all --yes");
+    ask(home, "dead-letters requeue --state parked");
+    ask(home, "dead-letters requeue --state skipped");
     let old = undelivered.iter().map(|(_, payload)| Event::parse(payload));
     let mut expected: Vec<_> = old.chain(new).collect();
     let mut arrived = deliver(home, &receiver, expected.len());

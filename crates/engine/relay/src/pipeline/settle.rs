@@ -435,10 +435,7 @@ impl Pipeline {
         let entry = &self.lanes.head(lane).entry;
         let Some(active) = self.withheld.find(entry) else { return false };
         if let Control::PauseKey { key, .. } = &active.control {
-            let origin = active.describe_origin();
-            let reason = format!(
-                "the key was paused {origin}; run postrider resume --key to deliver its events"
-            );
+            let reason = active.to_pause_reason();
             let key = key.clone();
             self.park_lane(lane, DeadLetterState::Parked, reason, 0);
             self.ops.push(StoreOp::RequeueIfResumed { key });

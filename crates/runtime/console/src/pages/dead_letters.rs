@@ -32,8 +32,9 @@ pub(crate) const REQUEUE: Change = Change {
     id: "requeueLetters",
     path: REQUEUE_PATH,
     title: "Requeue dead letters",
-    doc: "The relay sends parked and skipped dead letters again, followed by the events that wait \
-         behind them. A skipped event may arrive after later events of its key.",
+    doc: "The relay sends parked dead letters again, followed by the events that wait behind them. \
+          A skipped one is sent only if you select it, or filter by the state skipped. It may \
+          arrive after later events of its key.",
     params: &[
         SINK.hidden(),
         KEY.hidden(),
@@ -89,12 +90,13 @@ pub(super) async fn count_dead_letters(call: &Call, filter: &DeadLetterFilter) -
 }
 
 async fn settle(call: &Call, verb: SettleAction) -> Result<Outcome> {
-    let selection = Selection::read(&call.params)?;
-    let filter = &selection.filter;
+    let mut selection = Selection::read(&call.params)?;
     if selection == Selection::default() && !call.params.is_on("all") {
         let text = "no dead letter is selected; select at least one, or set a filter";
         return refuse(StatusCode::BAD_REQUEST, text);
     }
+    selection.filter = verb.narrow(&selection.filter);
+    let filter = &selection.filter;
     let (name, done) = match verb {
         SettleAction::Requeue => ("requeue", "requeued"),
         SettleAction::Skip => ("skip", "skipped"),
