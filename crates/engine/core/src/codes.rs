@@ -72,7 +72,7 @@ crate::codes! {
                 cause, and run postrider dead-letters requeue --state parked";
         Progress Warning CONTROLS_PAUSED "controls.paused"
             "paused events are not delivered, and cannot be pruned"
-            => "when the pause is no longer needed, run postrider resume with the same flags";
+            or "when the pause is no longer needed, run postrider resume with the same flags";
         Progress Problem CONTROLS_READ "controls.read" "a relay cannot know what is paused"
             => "use the Postrider version that wrote the reported history entry, or delete that \
                 entry";

@@ -30,7 +30,7 @@ fn causes_in_controls_and_between_relays_are_named() {
     installation.run_shell(extract_between(
         &installation.expect("controls.paused"),
         "postrider resume",
-        "",
+        " ends the pause",
     ));
     installation.await_clean();
 
