@@ -27,10 +27,11 @@ Examples:
     /// Resume paused delivery, or let a drained relay work again
     #[command(after_help = "\
 It ends the pauses that postrider pause sets with the same flags. Other pauses stay in force.
+An event that the receiver has refused stays parked until you requeue it.
 
 Examples:
   postrider resume                    end the pauses of whole sinks
-  postrider resume --key order-17     send its waiting events, in order
+  postrider resume --key order-17     send the events that its pause held, in order
   postrider resume --all              end every pause
   postrider resume --relay web-1-812-3fa94c1e")]
     Resume {

@@ -411,7 +411,7 @@ pub(crate) struct SettleArgs {
     /// The filter.
     #[command(flatten)]
     pub(crate) filter: FilterArgs,
-    /// Select all dead letters; required if there is no filter
+    /// Select the dead letters of all sinks and keys; required if there is no filter
     #[arg(long)]
     pub(crate) all: bool,
     /// The reason to record in the history

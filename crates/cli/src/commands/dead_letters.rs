@@ -280,7 +280,7 @@ async fn settle(
     }
     let warning = (skipped > 0).then(|| match state {
         Some(DeadLetterState::Parked) => {
-            format!("left out: {skipped} skipped; to send a skipped event, add --state skipped")
+            format!("left out: {skipped} skipped, which would arrive out of order; --id sends one")
         }
         _ => {
             format!("{skipped} had been skipped, and may arrive after later events of the same key")

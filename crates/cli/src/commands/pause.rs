@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
-use postrider_core::{Control, Notice};
+use postrider_core::{Control, Notice, pluralise};
 use postrider_host::config::{Config, Deployment};
 use postrider_host::control::{Operator, Scope, describe_pause};
 use postrider_host::open;
@@ -47,11 +47,15 @@ pub(super) fn run(
     action.run(deployment, output, async |config: &Config, turn: Turn| {
         let opened = open(config).await?;
         let operator = Operator::from_local_user(&opened, config, args.why.reason.as_deref());
+        let spared = match verb {
+            Verb::Resume => operator.count_spared(&args.scope.clone().into()).await?,
+            Verb::Pause | Verb::ResumeAll => 0,
+        };
         let controls = change(verb, &operator, args, turn.mode).await?;
         let has_resumed = verb != Verb::Pause && turn.mode == Mode::Apply;
         let shows_rest = has_resumed && turn.is_alone && !output.json;
         let remaining = if shows_rest { list_pauses(&operator).await } else { Ok(Vec::new()) };
-        Ok(Changed { verb, mode: turn.mode, controls, remaining })
+        Ok(Changed { verb, mode: turn.mode, controls, spared, remaining })
     })
 }
 
@@ -60,6 +64,8 @@ struct Changed {
     verb: Verb,
     mode: Mode,
     controls: Vec<Control>,
+    /// How many further pauses `--all` would end.
+    spared: u64,
     /// The pauses that are still in force. A failure to read them must not hide the change.
     remaining: Result<Vec<Notice>>,
 }
@@ -75,7 +81,12 @@ impl CommandResult for Changed {
     }
 
     fn into_outcome(self) -> Outcome {
-        describe(self.verb, &self.controls, self.mode)
+        let warning = (self.spared > 0).then(|| {
+            let pauses = pluralise(self.spared, "pause");
+            format!("left in force: {pauses} of keys or partitions, which --all would end")
+        });
+        let warnings = Vec::from_iter(warning);
+        Outcome { warnings, ..describe(self.verb, &self.controls, self.mode) }
     }
 }
 

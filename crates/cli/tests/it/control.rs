@@ -140,6 +140,7 @@ fn a_resume_ends_only_what_the_same_pause_sets() {
         }
     }
     assert!(run("resume").starts_with("nothing was resumed"));
+    home.postrider(&["resume", "--dry-run"]).expect(0).expect_stderr(&["in force: 2 pauses"]);
     assert_eq!(run("resume --all").matches("resumed: ").count(), 2);
     assert!(!run("status").contains("was paused"));
 }

@@ -120,7 +120,7 @@ fn a_requeue_takes_a_skipped_event_only_if_it_is_told_to() {
     for filter in ["--key=a", "--all"] {
         let plain = home.postrider(&["dead-letters", "requeue", filter]).expect(0);
         assert!(plain.out.starts_with("0 requeued"), "{}", plain.out);
-        plain.expect_stderr(&["left out: 1 skipped", "--state skipped"]);
+        plain.expect_stderr(&["left out: 1 skipped", "--id"]);
     }
     let by_id = home.postrider(&["dead-letters", "requeue", "--id=1", "--dry-run"]).expect(0);
     assert_eq!(by_id.out, "1 would be requeued\n");

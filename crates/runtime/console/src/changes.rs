@@ -6,7 +6,7 @@
 use anyhow::Result;
 use axum::http::StatusCode;
 use maud::{Markup, html};
-use postrider_core::{ConsumerName, Control, PartitionId, RelayId};
+use postrider_core::{ConsumerName, Control, PartitionId, RelayId, pluralise};
 use postrider_host::control::Scope;
 use postrider_host::error::SourceContext;
 
@@ -45,8 +45,8 @@ pub(crate) const CHANGES: &[Change] = &[
         id: "resumeDelivery",
         path: "/resume",
         title: "Resume delivery",
-        doc: "Ends the pause of this sink, partition or key, and no other pause. The events that \
-              waited are delivered in order.",
+        doc: "Ends the pause of this sink, partition or key. The events that it held are delivered \
+              in order. An event that the receiver has refused stays parked.",
         params: &[SINK, PARTITION, KEY, ALL_PAUSES, REASON],
         run: |call| Box::pin(resume(call)),
         ..PAUSE
@@ -193,8 +193,7 @@ fn report(message: String, undo: Option<String>) -> Outcome {
 async fn pause(call: &Call) -> Result<Outcome> {
     let operator = call.build_operator()?;
     let scope = read_scope(call)?;
-    // Offer no undo if the same sink, partition or key has older pauses, because resuming would end
-    // them too.
+    // Offer no undo if one of these pauses is in force already, because resuming would end it too.
     let can_undo = !operator.list_controls().await?.iter().any(|old| scope.is_match(&old.control));
     let outcome = describe_controls(call, "Paused", &operator.pause(&scope).await?, "/resume");
     Ok(if can_undo { outcome } else { Outcome { undo: None, ..outcome } })
@@ -203,14 +202,19 @@ async fn pause(call: &Call) -> Result<Outcome> {
 async fn resume(call: &Call) -> Result<Outcome> {
     let operator = call.build_operator()?;
     let scope = read_scope(call)?;
-    let ended = if call.params.is_on("all") {
-        operator.resume_all(&scope).await?
+    let (spared, ended) = if call.params.is_on("all") {
+        (0, operator.resume_all(&scope).await?)
     } else {
-        operator.resume(&scope).await?
+        (operator.count_spared(&scope).await?, operator.resume(&scope).await?)
     };
+    let mut outcome = describe_controls(call, "Resumed", &ended, "");
+    if spared > 0 {
+        let pauses = pluralise(spared, "pause");
+        outcome.message += &format!(" Left in force: {pauses} of keys or partitions.");
+    }
     // Offer no undo. Resuming every sink may have ended the pause of only one, and pausing them
     // again would stop more than was paused before.
-    Ok(Outcome { undo: None, ..describe_controls(call, "Resumed", &ended, "") })
+    Ok(Outcome { undo: None, ..outcome })
 }
 
 async fn skip(call: &Call) -> Result<Outcome> {

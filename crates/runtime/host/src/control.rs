@@ -144,6 +144,12 @@ impl<'a> Operator<'a> {
         Ok(controls.filter(|control| scope.contains(control)).collect())
     }
 
+    /// Counts the pauses that only [`resume_all`](Self::resume_all) would remove.
+    pub async fn count_spared(&self, scope: &Scope) -> Result<u64> {
+        let all = self.plan_resume_all(scope).await?;
+        Ok(all.iter().filter(|control| !scope.is_match(control)).count() as u64)
+    }
+
     /// Removes the pauses that [`pause`](Self::pause) sets for `scope`, and returns them. Other
     /// pauses stay in force.
     pub async fn resume(&self, scope: &Scope) -> Result<Vec<Control>> {

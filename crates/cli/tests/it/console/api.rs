@@ -163,3 +163,24 @@ fn status_asks_a_relay_whose_charts_fill() {
         (point["rate"].as_f64()? > 0.0 && point["latencySeconds"].is_number()).then_some(())
     });
 }
+
+#[test]
+fn a_resume_and_a_requeue_say_what_they_leave_as_it_is() {
+    let fixture = Fixture::start();
+    let say = |path, body| fixture.post(path, body).1["message"].as_str().expect(path).to_owned();
+    say("pause", json!({"sink": "archive", "key": "b"}));
+    let resumed = say("resume", json!({"sink": "archive"}));
+    assert!(resumed.contains("nothing matches. Left in force: 1 pause "), "{resumed}");
+    assert_eq!(say("resume", json!({"all": true})), "Resumed: sink archive, key \"b\".");
+
+    fixture.home.append(&[("a", "Refund")]);
+    fixture.wait_for_dead_letters("", 1);
+    say("dead-letters/skip", json!({"all": true}));
+    // The store filters by key, and the console itself by type.
+    for filter in [json!({"key": "a"}), json!({"type": "Refund"})] {
+        let requeued = say("dead-letters/requeue", filter);
+        assert!(requeued.starts_with("0 dead letters requeued. Skipped events are"), "{requeued}");
+    }
+    let requeued = say("dead-letters/requeue", json!({"state": "skipped"}));
+    assert_eq!(requeued, "1 dead letter requeued.");
+}

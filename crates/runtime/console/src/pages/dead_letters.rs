@@ -95,7 +95,9 @@ async fn settle(call: &Call, verb: SettleAction) -> Result<Outcome> {
         let text = "no dead letter is selected; select at least one, or set a filter";
         return refuse(StatusCode::BAD_REQUEST, text);
     }
-    selection.filter = verb.narrow(&selection.filter);
+    let narrowed = verb.narrow(&selection.filter);
+    let is_narrowed = narrowed != selection.filter;
+    selection.filter = narrowed;
     let filter = &selection.filter;
     let (name, done) = match verb {
         SettleAction::Requeue => ("requeue", "requeued"),
@@ -110,10 +112,14 @@ async fn settle(call: &Call, verb: SettleAction) -> Result<Outcome> {
         call.build_operator()?.plan_settle(verb, filter).await?
     };
     let letters = format_count(count, "dead letter");
-    let left = match call.build_operator()?.find_unreadable(verb, filter).await?.count {
-        0 => "",
-        _ => " An unreadable event cannot be requeued. Skip it to let its key continue without it.",
-    };
+    let mut left = String::new();
+    if call.build_operator()?.find_unreadable(verb, filter).await?.count > 0 {
+        left +=
+            " An unreadable event cannot be requeued. Skip it to let its key continue without it.";
+    }
+    if is_narrowed && count_dead_letters(call, &in_state(Skipped)).await? > 0 {
+        left += " Skipped events are left out, because they would arrive out of order.";
+    }
     if call.params.is_on("dryRun") {
         let message = format!("{letters} will be {done}.{}{left}", name_keys(call, filter).await?);
         return Ok(Outcome { message, count, undo: None });
