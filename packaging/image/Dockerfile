@@ -1,7 +1,7 @@
 # Builds your own image. From the root of the repository:
 #   docker build --file packaging/image/Dockerfile --tag postrider .
 # For fewer adapters, add for example: --build-arg FEATURES=default
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 ARG FEATURES=full
 WORKDIR /source
 COPY . .

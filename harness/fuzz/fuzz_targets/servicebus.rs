@@ -82,7 +82,7 @@ impl<'a> Fault<'a> {
                 refusal(*refused, condition, description).to_vec()
             }
             Self::Changed(changes) => {
-                for change in changes.chunks_exact(3) {
+                for change in changes.as_chunks::<3>().0 {
                     let place = usize::from(u16::from_be_bytes([change[0], change[1]]));
                     let length = right.len().max(1);
                     if let Some(byte) = right.get_mut(place % length) {

@@ -13,6 +13,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use jiff::Timestamp;
+use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
@@ -207,7 +208,11 @@ fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
 fn load_tls(folder: &Path) -> std::result::Result<ServerConfig, Box<dyn std::error::Error>> {
     let chain = vec![CertificateDer::from_pem_file(folder.join("server.crt"))?];
     let key = PrivateKeyDer::from_pem_file(folder.join("server.key"))?;
-    Ok(ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key)?)
+    let builder = ServerConfig::builder_with_provider(Arc::new(default_provider()));
+    Ok(builder
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_single_cert(chain, key)?)
 }
 
 fn issue(state: &Mutex<State>) -> (String, Timestamp) {

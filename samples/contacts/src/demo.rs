@@ -20,7 +20,7 @@ impl Service {
     /// Creates a few contacts and keeps changing them, whenever `is_wanted` says so. Never ends.
     pub async fn make_traffic(&self, is_wanted: impl Fn() -> bool) {
         let mut ids = [None; PEOPLE.len()];
-        for round in 0_u64.. {
+        for round in 0..u64::MAX {
             for (id, person) in ids.iter_mut().zip(PEOPLE) {
                 if is_wanted() {
                     // A visitor may have deleted the contact. The next round creates it again.

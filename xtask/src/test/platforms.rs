@@ -15,7 +15,8 @@ use super::{clippy, tools};
 use crate::process;
 use crate::workspace::Workspace;
 
-/// A version of Rust for which conda-forge has the standard libraries of both targets.
+/// The newest Rust for which conda-forge has the standard libraries of both targets. It is older
+/// than our `rust-version`, which the check therefore ignores.
 const RUST: &str = "1.96.0";
 const TARGETS: [&str; 2] = ["x86_64-pc-windows-msvc", "aarch64-apple-darwin"];
 
@@ -71,6 +72,7 @@ pub(super) fn run(workspace: &Workspace) -> Result<Outcome> {
     for selection in SELECTIONS {
         let mut check = workspace.cargo();
         check.args(["check", "--frozen", "--keep-going", "--target-dir"]).arg(&folder);
+        check.arg("--ignore-rust-version");
         check.args(TARGETS.map(|target| format!("--target={target}"))).args(selection);
         check.env("RUSTC", sysroot.join("bin/rustc")).env_remove(clippy::WRAPPER);
         check.envs(["TARGET_CC", "TARGET_AR"].map(|name| (name, sysroot.join("no-compiler"))));

@@ -1,7 +1,6 @@
 //! The first steps that commands share: loading the configuration, and starting a runtime.
 
 use std::path::Path;
-use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -163,7 +162,7 @@ pub(super) fn load_full_config(global: &GlobalArgs) -> Result<Config> {
 pub(super) fn run_until_stopped(
     config: &Config,
     command: impl AsyncFnOnce(&Arc<Tracing>) -> Result<()>,
-) -> Result<ExitCode> {
+) -> Result<()> {
     let runtime = tokio::runtime::Runtime::new().context("start the runtime")?;
     let result = runtime.block_on(async {
         // Start logging within the runtime, because the trace exporter may need the runtime.
@@ -173,7 +172,7 @@ pub(super) fn run_until_stopped(
         result
     });
     runtime.shutdown_timeout(Duration::from_secs(1));
-    result.map(|()| ExitCode::SUCCESS)
+    result
 }
 
 /// Runs a short command's future; warnings go to standard error.

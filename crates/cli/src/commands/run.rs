@@ -59,7 +59,8 @@ fn run_route(config: Config, options: &RouteOptions) -> Result<ExitCode> {
         let process = Process::start(route.handle().into())?;
         route.prepare().await?;
         process.serve(tracing, |_, stop| route.run(stop)).await
-    })
+    })?;
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Runs the routes concurrently until nothing is pending. It binds no listener, so that several
@@ -128,7 +129,8 @@ fn run_fleet(deployment: Deployment, options: RouteOptions) -> Result<ExitCode> 
             fleet.run(stop)
         };
         process.serve(tracing, deliver).await
-    })
+    })?;
+    Ok(ExitCode::SUCCESS)
 }
 
 /// The background tasks of `run`: signal handlers, the admin listener and systemd notifications.

@@ -34,7 +34,8 @@ pub(super) fn run(global: &GlobalArgs, args: &ServeArgs) -> Result<ExitCode> {
         config.admin.set_address(address).map_err(|error| Usage(format!("--admin: {error}")))?;
     }
     let config = Arc::new(config);
-    run_until_stopped(&config, async |tracing| serve_feed(&config, tracing).await)
+    run_until_stopped(&config, async |tracing| serve_feed(&config, tracing).await)?;
+    Ok(ExitCode::SUCCESS)
 }
 
 async fn serve_feed(config: &Arc<Config>, tracing: &Tracing) -> Result<()> {

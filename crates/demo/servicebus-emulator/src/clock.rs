@@ -36,7 +36,7 @@ impl Clock {
 
     /// Moves the clock forward.
     pub(crate) fn advance(&self, by: Duration) {
-        let _ = self.added_ms.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |added| {
+        let _ = self.added_ms.try_update(Ordering::SeqCst, Ordering::SeqCst, |added| {
             Some(added.saturating_add(millis(by)))
         });
     }

@@ -111,28 +111,34 @@ pub(crate) use name;
 name!(
     /// Where an event goes: a broker's topic, queue, subject or stream. A sink's templates may
     /// derive the broker's name from it.
-    Topic, "topic"
+    Topic,
+    "topic"
 );
 name!(
     /// The type of an event, which says what happened, for example `OrderPlaced`.
-    EventType, "event type"
+    EventType,
+    "event type"
 );
 name!(
     /// The payload's media type, for example `application/json`.
-    ContentType, "content type"
+    ContentType,
+    "content type"
 );
 name!(
     /// The name of a sink or subscription. Each consumer has its own checkpoints.
-    ConsumerName, "consumer name"
+    ConsumerName,
+    "consumer name"
 );
 name!(
     /// The name of a group: the relays, or the instances of a subscription, that share partitions
     /// between them.
-    GroupName, "group name"
+    GroupName,
+    "group name"
 );
 name!(
     /// The id of one running relay process. It must be unique for each start.
-    RelayId, "relay id"
+    RelayId,
+    "relay id"
 );
 
 #[cfg(test)]

@@ -128,7 +128,7 @@ fn hash_certificate(stream: &TlsStream<TcpStream>) -> Option<Vec<u8>> {
     let (_, session) = stream.get_ref();
     let bytes = session.peer_certificates()?.first()?;
     let certificate = Certificate::from_der(bytes).ok()?;
-    match certificate.signature_algorithm.oid {
+    match certificate.signature_algorithm().oid {
         oid::ID_SHA_1
         | oid::ID_SHA_256
         | oid::SHA_1_WITH_RSA_ENCRYPTION

@@ -2,7 +2,6 @@
 //!
 //! Invariant: each run has a folder of its own, which is also its working directory.
 
-use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
@@ -11,12 +10,12 @@ use tempfile::TempDir;
 /// Far longer than any example takes, also on a busy machine.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// An example's program, which cargo builds beside the tests.
+/// An example's program, which cargo builds in a folder above the tests.
 pub(crate) fn example_command(name: &str, folder: &TempDir) -> Command {
     let test = std::env::current_exe().unwrap();
-    let built: PathBuf = test.parent().unwrap().parent().unwrap().join("examples");
-    let program = built.join(format!("{name}{}", std::env::consts::EXE_SUFFIX));
-    assert!(program.is_file(), "{name} is not built; run `cargo build -p postrider --examples`");
+    let place = format!("examples/{name}{}", std::env::consts::EXE_SUFFIX);
+    let program = test.ancestors().map(|folder| folder.join(&place)).find(|file| file.is_file());
+    let program = program.expect("it is built; run `cargo build -p postrider --examples`");
     let mut command = Command::new(program);
     command.current_dir(folder.path()).stdin(Stdio::null());
     command

@@ -31,7 +31,7 @@ const MAX_GREETING_BYTES: u64 = 64 * 1024;
 const POSTGRES_TLS_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 
 fn parse_dates(der: &[u8]) -> Option<Validity> {
-    Some(Certificate::from_der(der).ok()?.tbs_certificate.validity)
+    Some(*Certificate::from_der(der).ok()?.tbs_certificate().validity())
 }
 
 /// Describes the certificate's expiry if it is near or past. Short-lived certificates are

@@ -10,6 +10,7 @@ use postrider_http::{Connection, Handshake};
 use postrider_settings::read_pem_file;
 use postrider_transport::{Reload, Reloading, TlsConfig};
 use rustls::ServerConfig;
+use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::TlsAcceptor;
@@ -34,7 +35,10 @@ impl Reload for Identity {
             .map_err(pem::Error::Io)
             .and_then(|text| PrivateKeyDer::from_pem_slice(&text))
             .map_err(|cause| describe_unreadable(section, "key_file", key, cause))?;
-        let config = ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key);
+        let builder = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+            .with_safe_default_protocol_versions()
+            .expect("the default provider supports the default versions");
+        let config = builder.with_no_client_auth().with_single_cert(chain, key);
         let config = config.map_err(|cause| {
             let text = format!(
                 "{section}.certificate_file: the file has no certificate that matches the \

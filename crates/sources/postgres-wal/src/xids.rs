@@ -33,8 +33,8 @@ fn locate_bit(low: u16) -> (usize, u64) {
     (usize::from(low >> 6), 1 << (low & 63))
 }
 
-fn read_u16(bytes: &[u8]) -> u16 {
-    u16::from_be_bytes([bytes[0], bytes[1]])
+fn read_numbers(bytes: &[u8]) -> Vec<u16> {
+    bytes.as_chunks().0.iter().copied().map(u16::from_be_bytes).collect()
 }
 
 impl Block {
@@ -135,7 +135,7 @@ impl Block {
         }
         match (*form, body.len()) {
             (LIST, length) if length % 2 == 0 => {
-                let list: Vec<u16> = body.chunks_exact(2).map(read_u16).collect();
+                let list = read_numbers(body);
                 if !list.windows(2).all(|pair| pair[0] < pair[1]) {
                     return Err(corrupt());
                 }
@@ -143,9 +143,7 @@ impl Block {
             }
             (RUNS, length) if length % 4 == 0 => {
                 let mut next = 0u32;
-                for run in body.chunks_exact(4) {
-                    let first = read_u16(run);
-                    let last = read_u16(&run[2..]);
+                for &[first, last] in read_numbers(body).as_chunks().0 {
                     if u32::from(first) < next || last < first {
                         return Err(corrupt());
                     }
@@ -155,8 +153,8 @@ impl Block {
             }
             (BITMAP, BITMAP_BYTES) => {
                 let mut words = Box::new([0; WORDS]);
-                for (word, bytes) in words.iter_mut().zip(body.chunks_exact(8)) {
-                    *word = bytes.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte));
+                for (word, bytes) in words.iter_mut().zip(body.as_chunks().0) {
+                    *word = u64::from_le_bytes(*bytes);
                 }
                 if words.iter().all(|word| *word == 0) {
                     return Err(corrupt());

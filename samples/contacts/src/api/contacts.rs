@@ -210,19 +210,31 @@ macro_rules! update_endpoint {
 
 update_endpoint!(
     /// Change a contact's name
-    update_name, "/api/contacts/{id}/update-name", UpdateName, set_name
+    update_name,
+    "/api/contacts/{id}/update-name",
+    UpdateName,
+    set_name
 );
 update_endpoint!(
     /// Change or remove a contact's description
-    update_description, "/api/contacts/{id}/update-description", UpdateDescription, set_description
+    update_description,
+    "/api/contacts/{id}/update-description",
+    UpdateDescription,
+    set_description
 );
 update_endpoint!(
     /// Change or remove a contact's email address
-    update_email, "/api/contacts/{id}/update-email", UpdateEmail, set_email
+    update_email,
+    "/api/contacts/{id}/update-email",
+    UpdateEmail,
+    set_email
 );
 update_endpoint!(
     /// Change a contact's company
-    update_company, "/api/contacts/{id}/update-company", UpdateCompany, set_company
+    update_company,
+    "/api/contacts/{id}/update-company",
+    UpdateCompany,
+    set_company
 );
 
 /// Delete a contact; it is kept, but no longer shown

@@ -87,7 +87,9 @@ async fn an_append_in_a_read_only_or_failed_transaction_is_not_retryable() {
 async fn the_example_of_an_adapter_appends_and_gets_its_id() {
     let database = mysql::shared(mysql::Version::MariaDb).unwrap();
     MySqlStore::open(MySqlConfig::new(database.url())).await.unwrap();
-    let example = std::env::current_exe().unwrap().with_file_name("../examples/own_adapter");
+    let test = std::env::current_exe().unwrap();
+    let mut places = test.ancestors().map(|folder| folder.join("examples/own_adapter"));
+    let example = places.find(|file| file.is_file()).expect("the example is built");
     let output = Command::new(example).env("DATABASE_URL", database.url()).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     let id = String::from_utf8(output.stdout).unwrap().replace('-', "");

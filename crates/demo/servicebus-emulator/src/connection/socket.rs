@@ -84,7 +84,6 @@ impl Socket {
     }
 }
 
-#[expect(clippy::result_large_err, reason = "the library's signature")]
 fn answer_handshake(request: &Request, mut response: Response) -> Result<Response, ErrorResponse> {
     let offered = request.headers().get_all(SEC_WEBSOCKET_PROTOCOL).iter();
     let mut offered =

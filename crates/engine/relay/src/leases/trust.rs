@@ -27,7 +27,7 @@ impl Trust {
     pub(crate) fn extend(&self, until: Duration) {
         let later = |now: u64| (now != 0).then(|| now.max(to_millis(until)));
         // The update fails only if the lease is lost, and then there is nothing to extend.
-        let _ = self.until_ms.fetch_update(Ordering::AcqRel, Ordering::Acquire, later);
+        let _ = self.until_ms.try_update(Ordering::AcqRel, Ordering::Acquire, later);
     }
 
     pub(crate) fn mark_lost(&self) {

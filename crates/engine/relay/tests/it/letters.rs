@@ -212,7 +212,7 @@ async fn a_throttling_database_halts_no_sink() {
             Arc::new(move |call| {
                 let struck = call == busy
                     && left
-                        .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1))
+                        .try_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1))
                         .is_ok();
                 let kind = ErrorKind::Throttled { retry_after: Some(Duration::from_millis(200)) };
                 (Duration::ZERO, struck.then(|| Error::new(kind, "too many requests")))

@@ -165,7 +165,7 @@ fn each_message_is_what_it_says() {
     for Sample { streamed, bytes, means } in samples() {
         assert_eq!(decode(bytes.clone(), streamed).expect("a message"), means, "{bytes:?}");
     }
-    for tag in [b'b', b'P', b'K', b'r', b'p'] {
+    for tag in *b"bPKrp" {
         let bytes = Bytes::from(vec![tag, 1, 2, 3]);
         assert_eq!(decode(bytes, false).expect("a message"), Message::TwoPhase(tag));
     }

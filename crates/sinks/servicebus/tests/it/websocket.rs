@@ -139,7 +139,6 @@ async fn a_bad_answer_to_the_handshake_or_the_proxy_request_is_refused_with_the_
 
 /// Makes the handshake, and then sends `bytes` as they are.
 async fn serve_attack(client: TcpStream, bytes: Vec<u8>) {
-    #[expect(clippy::result_large_err, reason = "the library's signature")]
     let agree = |request: &Request, mut response: Response| {
         let name = "sec-websocket-protocol";
         response.headers_mut().insert(name, request.headers()[name].clone());

@@ -20,7 +20,7 @@ fn child_that_appends_until_it_is_killed() {
     let mut connection = rusqlite::Connection::open(path).expect("open");
     connection.busy_timeout(std::time::Duration::from_secs(20)).expect("set");
     connection.pragma_update(None, "synchronous", "FULL").expect("set");
-    for number in 0u32.. {
+    for number in 0..u32::MAX {
         let tx = connection.transaction().expect("begin");
         let own = format!("{writer}-{}", number % 3);
         Outbox::new()

@@ -200,8 +200,7 @@ impl<'a> Cursor<'a> {
 }
 
 fn decode_utf16(utf16: &[u8]) -> String {
-    let units: Vec<u16> =
-        utf16.chunks_exact(2).map(|two| u16::from_le_bytes([two[0], two[1]])).collect();
+    let units: Vec<u16> = utf16.as_chunks().0.iter().copied().map(u16::from_le_bytes).collect();
     String::from_utf16_lossy(&units)
 }
 
