@@ -31,7 +31,7 @@ jobs:
           persist-credentials: false
       - uses: dtolnay/rust-toolchain@master
         with:
-          toolchain: 1.95.0
+          toolchain: 1.100.1
       - uses: Swatinem/rust-cache@v2
       - run: cargo test --locked --no-fail-fast
 
@@ -79,12 +79,9 @@ jobs:
           fetch-depth: 0
       - uses: dtolnay/rust-toolchain@master
         with:
-          toolchain: 1.95.0
+          toolchain: 1.100.1
           components: clippy, rustfmt
-      - uses: mamba-org/setup-micromamba@v2
-      - uses: actions/setup-node@v4
-        with:
-          node-version: 20.20.2
+      - uses: ./.github/actions/languages
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ matrix.part }}
@@ -138,11 +135,8 @@ jobs:
           persist-credentials: false
       - uses: dtolnay/rust-toolchain@master
         with:
-          toolchain: 1.95.0
-      - uses: mamba-org/setup-micromamba@v2
-      - uses: actions/setup-node@v4
-        with:
-          node-version: 20.20.2
+          toolchain: 1.100.1
+      - uses: ./.github/actions/languages
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ matrix.part }}
@@ -174,11 +168,8 @@ jobs:
       - run: docker compose --file harness/emulators/microsoft/compose.yaml up --detach ${{ matrix.part }}
       - uses: dtolnay/rust-toolchain@master
         with:
-          toolchain: 1.95.0
-      - uses: mamba-org/setup-micromamba@v2
-      - uses: actions/setup-node@v4
-        with:
-          node-version: 20.20.2
+          toolchain: 1.100.1
+      - uses: ./.github/actions/languages
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ matrix.part }}
@@ -207,11 +198,8 @@ jobs:
           persist-credentials: false
       - uses: dtolnay/rust-toolchain@master
         with:
-          toolchain: 1.95.0
-      - uses: mamba-org/setup-micromamba@v2
-      - uses: actions/setup-node@v4
-        with:
-          node-version: 20.20.2
+          toolchain: 1.100.1
+      - uses: ./.github/actions/languages
       - run: cargo xtask test faults --only setup
       - run: cargo xtask faults soak --source ${{ matrix.source }}
       - uses: actions/upload-artifact@v4

@@ -45,12 +45,9 @@ jobs:
           persist-credentials: false
       - uses: dtolnay/rust-toolchain@master
         with:
-          toolchain: 1.95.0
+          toolchain: 1.100.1
           components: clippy, rustfmt
-      - uses: mamba-org/setup-micromamba@v2
-      - uses: actions/setup-node@v4
-        with:
-          node-version: 20.20.2
+      - uses: ./.github/actions/languages
       - run: cargo xtask dist --check --tag "$GITHUB_REF_NAME" --image "$IMAGE" ${{ matrix.flags }}
       - run: cargo test --locked --no-fail-fast
       - uses: actions/upload-artifact@v4
@@ -87,10 +84,10 @@ jobs:
           persist-credentials: false
       - uses: dtolnay/rust-toolchain@master
         with:
-          toolchain: 1.95.0
+          toolchain: 1.100.1
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: python packaging/notices.py "$FEATURES" notices
       - run: echo "version=${GITHUB_REF_NAME#v}" >> "$GITHUB_OUTPUT"
         id: tag

@@ -124,8 +124,7 @@ func (t EventType[P]) Read(m Message) (payload P, err error) {
 	}
 	err = json.Unmarshal(m.Payload, &payload)
 	var syntax *json.SyntaxError
-	var mismatch *json.UnmarshalTypeError
-	if errors.As(err, &mismatch) {
+	if mismatch, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
 		mismatch.Value, _, _ = strings.Cut(mismatch.Value, " ") // As in "number 4111".
 	} else if err != nil && !errors.As(err, &syntax) {
 		err = payloadError{err}

@@ -85,7 +85,7 @@ class Language:
     consumers: list[str] = field(default_factory=list)
 
     @staticmethod
-    def read(name: str) -> "Language":
+    def read(name: str) -> Language:
         table = tomllib.loads((ROOT / "clients" / name / "kit.toml").read_text())
         lacks = table.pop("lacks", [])
         drivers = [

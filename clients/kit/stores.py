@@ -49,7 +49,7 @@ class Store:
             lines += [head, *(f"{key} = {json.dumps(value)}" for key, value in table.items())]
         (self.folder / "postrider.toml").write_text("\n".join(lines))
 
-    def init(self) -> "Store":
+    def init(self) -> Store:
         self.configure()
         run(["postrider", "init"], cwd=self.folder)
         return self

@@ -40,7 +40,7 @@ class Database:
     url: SplitResult
 
     @staticmethod
-    def create(kind: str) -> "Database":
+    def create(kind: str) -> Database:
         if kind == "sqlite":
             return Database(kind, urlsplit(f"file:{Path.cwd()}/shop.db"))
         server, name = urlsplit(os.environ[SERVERS[kind]]), f"tool_{uuid.uuid4().hex}"

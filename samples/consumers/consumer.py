@@ -163,7 +163,7 @@ def read_nats() -> None:
             while not stopping.is_set():
                 try:
                     [m] = await consumer.fetch(1, timeout=5)
-                except asyncio.TimeoutError:  # noqa: UP041 (it differs on Python 3.10)
+                except TimeoutError:
                     continue
                 decode = lambda: postrider.from_nats(m.headers, m.data)
                 renew = lambda: asyncio.run_coroutine_threadsafe(m.in_progress(), loop)

@@ -8,7 +8,7 @@ use crate::error::{Error, Result};
 use crate::{programs, python};
 
 /// The name and version of the client for Node.js.
-pub const NPM_PACKAGE: &str = "@azure/cosmos@4.10.1";
+pub const NPM_PACKAGE: &str = "@azure/cosmos@4.10.4";
 
 /// A client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,7 +24,7 @@ impl Sdk {
     pub fn folder(self) -> PathBuf {
         match self {
             Self::Python => python::folder(),
-            Self::JavaScript => programs::cache_folder("azure-cosmos-js-4.10.1"),
+            Self::JavaScript => programs::cache_folder("azure-cosmos-js-4.10.4"),
         }
     }
 

@@ -22,11 +22,10 @@ const POLL: Duration = Duration::from_millis(5);
 const PORT_TRIES: usize = 20;
 
 /// The first and last supported patch of each minor version, and both sides of each boundary in the
-/// sink's lists of safe versions. The first of 2.9 is [`Version::Old`]. Later patches of 2.14 and
-/// 2.15 need Go 1.27.
+/// sink's lists of safe versions. The first of 2.9 is [`Version::Old`].
 pub const RELEASES: [&str; 17] = [
     "2.9.25", "2.10.0", "2.10.29", "2.11.0", "2.11.11", "2.11.12", "2.11.17", "2.12.0", "2.12.3",
-    "2.12.4", "2.12.7", "2.12.8", "2.12.15", "2.14.0", "2.14.10", "2.15.0", "2.15.3",
+    "2.12.4", "2.12.7", "2.12.8", "2.12.15", "2.14.0", "2.14.11", "2.15.0", "2.15.4",
 ];
 
 /// A version that tests run against.
@@ -62,7 +61,7 @@ impl Version {
     }
 }
 
-/// Compiles a release into the cache folder, unless it is there. Needs Go 1.26.
+/// Compiles a release into the cache folder, unless it is there. Needs Go.
 ///
 /// # Errors
 ///

@@ -8,7 +8,7 @@ use crate::error::{Error, Result};
 use crate::{programs, python};
 
 /// The name and version of the client for Node.js.
-pub const NPM_PACKAGE: &str = "@azure/service-bus@7.9.5";
+pub const NPM_PACKAGE: &str = "@azure/service-bus@7.10.0";
 
 /// A client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,7 +24,7 @@ impl Sdk {
     pub fn folder(self) -> PathBuf {
         match self {
             Self::Python => python::folder(),
-            Self::JavaScript => programs::cache_folder("azure-service-bus-js-7.9.5"),
+            Self::JavaScript => programs::cache_folder("azure-service-bus-js-7.10.0"),
         }
     }
 

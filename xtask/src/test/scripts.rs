@@ -90,7 +90,7 @@ const CHECKS: &[Check] = &[
         languages: JAVASCRIPT,
         covered: &["clients/typescript/src/"],
         includes_tests: false,
-        command: r#"tsc --noEmit --strict --allowJs --checkJs --skipLibCheck --module node20 \
+        command: r#"tsc --noEmit --strict --allowJs --checkJs --skipLibCheck --module nodenext \
             --typeRoots "$TOOLS/typescript/node_modules/@types" --types node "$@""#,
     },
     Check {

@@ -37,7 +37,7 @@ const AXE: NpmFiles = [
     ("package-lock.json", include_str!("../../../crates/cli/tests/axe/package-lock.json")),
 ];
 /// The console's tests look in this folder of the cache.
-const AXE_FOLDER: &str = "axe-core-4.14.1";
+const AXE_FOLDER: &str = "axe-core-4.14.2";
 
 const FEED_READERS: NpmFiles = [
     ("package.json", include_str!("../../../crates/cli/tests/readers/package.json")),
@@ -89,7 +89,7 @@ mod tests {
         for (package, folder, files) in [
             (servicebus_sdk::NPM_PACKAGE, servicebus_sdk::Sdk::JavaScript.folder(), SERVICE_BUS),
             (cosmos_sdk::NPM_PACKAGE, cosmos_sdk::Sdk::JavaScript.folder(), COSMOS),
-            ("axe-core@4.14.1", cache_folder(AXE_FOLDER), AXE),
+            ("axe-core@4.14.2", cache_folder(AXE_FOLDER), AXE),
         ] {
             let (name, version) = package.rsplit_once('@').expect("it has a version");
             for (file, text) in files {

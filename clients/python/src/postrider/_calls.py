@@ -7,13 +7,11 @@ from collections.abc import Mapping
 from datetime import datetime, timedelta
 from functools import lru_cache
 from itertools import count
-from typing import ClassVar, Generic, NamedTuple, TypeVar
+from typing import ClassVar, NamedTuple
 from uuid import UUID, uuid4
 
 from ._errors import Error
 from ._events import Event, Message, encode, to_json
-
-T = TypeVar("T")
 
 
 class Outbox(NamedTuple):
@@ -52,7 +50,7 @@ def render(sql: str, outbox: Outbox, style: str) -> str:
     return sql.format(*names)
 
 
-class Call(Generic[T]):
+class Call[T]:
     """One statement, which returns one value or counts its rows."""
 
     sql: ClassVar[Mapping[str, str]]
@@ -338,8 +336,8 @@ class Appended(Call[list[Message]]):
         for row in json.loads(result):
             fields = {name: row[name] for name in ("key", "topic", "type", "content_type")}
             fields.update(headers=row.get("headers") or {}, payload=bytes.fromhex(row["hex"]))
-            if due := row.get("not_before"):  # Python 3.10 cannot read the Z.
-                fields["not_before"] = datetime.fromisoformat(due.replace("Z", "+00:00"))
+            if due := row.get("not_before"):
+                fields["not_before"] = datetime.fromisoformat(due)
             messages.append(Message(UUID(row["id"]), **fields))
         return messages
 

@@ -75,9 +75,8 @@ def _build(known: _Texts, texts: _Texts, is_own: Callable[[str], bool], body: Te
     with _refusing_damage("headers", id, key):
         own |= read_texts(json.loads(known.get("headers", "{}")))
     with _refusing_damage("time", id, key):
-        # Python 3.10 cannot read the Z.
         text = known.get("time")
-        time = datetime.fromisoformat(text.replace("Z", "+00:00")) if text else None
+        time = datetime.fromisoformat(text) if text else None
     key, topic, type = known["key"], known["topic"], known["type"]
     payload = body.encode() if isinstance(body, str) else bytes(body or b"")
     content_type = known.get("content-type", "")
@@ -123,7 +122,7 @@ def unwrap(message: Message) -> Message:
         if (attributes["id"], attributes["partitionkey"]) != (str(message.id), message.key):
             return message
         return replace(message, content_type=attributes["datacontenttype"], payload=payload)
-    except (LookupError, RecursionError, ValueError):
+    except LookupError, RecursionError, ValueError:
         return message
 
 

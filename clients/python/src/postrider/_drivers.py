@@ -7,7 +7,7 @@ from functools import lru_cache
 from inspect import iscoroutinefunction
 from typing import Any, Protocol
 
-from ._calls import MYSQL, Call, Outbox, T, render
+from ._calls import MYSQL, Call, Outbox, render
 from ._errors import Error, raise_if_coded
 
 
@@ -66,7 +66,7 @@ def _commits_each_statement(raw: Any, database: str) -> bool:
     return not hasattr(raw, "info") or bool(raw.info.transaction_status == 0)
 
 
-def _prepare(
+def _prepare[T](
     call: Call[T], outbox: Outbox, database: str, style: str, is_outside: bool
 ) -> tuple[Any, ...]:
     """Returns the statement, and its parameters if it has any."""
@@ -154,7 +154,7 @@ def _listen_once(tx: Any, listener: Callable[..., object], **options: bool) -> N
         event.listen(tx, "before_cursor_execute", listener, **options)
 
 
-def _execute(tx: Any, outbox: Outbox, call: Call[T]) -> object:
+def _execute[T](tx: Any, outbox: Outbox, call: Call[T]) -> object:
     driver = recognise(tx.__class__, False)
     if driver == "sqlalchemy":
         tx = tx if hasattr(tx, "exec_driver_sql") else _flush(tx)
@@ -196,7 +196,7 @@ def _execute(tx: Any, outbox: Outbox, call: Call[T]) -> object:
         return _fetch(cursor, database)
 
 
-async def _execute_async(tx: Any, outbox: Outbox, call: Call[T]) -> object:
+async def _execute_async[T](tx: Any, outbox: Outbox, call: Call[T]) -> object:
     driver = recognise(tx.__class__, True)
     if driver == "sqlalchemy":
         tx = tx() if callable(tx) else tx
@@ -216,7 +216,7 @@ async def _execute_async(tx: Any, outbox: Outbox, call: Call[T]) -> object:
     return await (await tx.cursor(row_factory=_first_column).execute(*statement)).fetchone()
 
 
-def run(tx: Transaction, outbox: Outbox, call: Call[T]) -> T:
+def run[T](tx: Transaction, outbox: Outbox, call: Call[T]) -> T:
     try:
         return call.read(str(_execute(tx, outbox, call)))
     except Exception as error:
@@ -224,7 +224,7 @@ def run(tx: Transaction, outbox: Outbox, call: Call[T]) -> T:
         raise
 
 
-async def run_async(tx: AsyncTransaction, outbox: Outbox, call: Call[T]) -> T:
+async def run_async[T](tx: AsyncTransaction, outbox: Outbox, call: Call[T]) -> T:
     try:
         return call.read(str(await _execute_async(tx, outbox, call)))
     except Exception as error:

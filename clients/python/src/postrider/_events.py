@@ -4,15 +4,14 @@ import json
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass, field, fields, is_dataclass
-from datetime import date, datetime, time, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from typing import Any, Generic, TypeVar
+from typing import Any
 from uuid import UUID
 
 from ._errors import Error
 
-Payload = TypeVar("Payload")
 Encoder = Callable[[Any], str | bytes]
 
 
@@ -62,7 +61,7 @@ class Message:
 
 
 @dataclass(frozen=True)
-class EventType(Generic[Payload]):
+class EventType[Payload]:
     """Ties a topic and a name to a payload. `decoder` may be a model's `model_validate_json`."""
 
     topic: str
@@ -118,7 +117,7 @@ def format_time(due: object) -> str:
     """Rounds up to the millisecond, so that no event is early."""
     if not isinstance(due, datetime) or due.utcoffset() is None:
         raise TypeError("not_before must be a datetime with a zone, as datetime.now(timezone.utc)")
-    rounded = due.astimezone(timezone.utc) + timedelta(microseconds=999)
+    rounded = due.astimezone(UTC) + timedelta(microseconds=999)
     return rounded.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 

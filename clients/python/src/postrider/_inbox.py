@@ -9,26 +9,21 @@ from dataclasses import KW_ONLY, dataclass
 from datetime import timedelta
 from inspect import isawaitable
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypedDict, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, TypedDict, Unpack, cast, overload
 
 from ._attempt import Attempt, Move, Run, Unfinished, find_cursor_name
-from ._calls import DEFAULT, Call, Outbox, Ping, PruneInbox, ReadCursor, T
+from ._calls import DEFAULT, Call, Outbox, Ping, PruneInbox, ReadCursor
 from ._drivers import AsyncTransaction, Transaction, run, run_async
 from ._errors import Error
 from ._events import Message
 from ._feed import Feed, Step, log
 from ._loan import lend
 from ._transactions import begin, begin_async
-from ._types import Engine, OpaquePool, Pool, SessionMaker, Tx
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
+from ._types import Engine, OpaquePool, Pool, SessionMaker
 
 Handler = Callable[[Any, Message], object]
 AsyncHandler = Callable[[Any, Message], Awaitable[object]]
 Decision = Literal["retry", "skip", "stop"]
-Single = TypeVar("Single", bound=Transaction)
-AsyncSingle = TypeVar("AsyncSingle", bound=AsyncTransaction)
 
 # One call in a hundred prunes. Chance needs no state, so short processes prune too.
 _PRUNE_CHANCE = 0.01
@@ -195,7 +190,7 @@ class _Receiver:
             with suppress(Exception):  # A mark of a past attempt does no harm.
                 async with self.begin() as (_, run):
                     note += _COMMITTED * await attempt.remove_own_mark(run)
-        # Python 3.10 has no add_note, and a frozen exception refuses it.
+        # A frozen exception refuses add_note.
         vars(failure.error).setdefault("__notes__", []).append(note)
 
     async def _pass(self, move: Move) -> None:
@@ -205,7 +200,7 @@ class _Receiver:
 
         await self._transact(work)
 
-    async def _transact(
+    async def _transact[T](
         self, work: Callable[[Any, Run], Awaitable[T]], attempt: Attempt | None = None
     ) -> T:
         """Until a handler has begun, a retry repeats nothing but the inbox's own statements."""
@@ -247,7 +242,7 @@ class _BlockingReceiver(_Receiver):
 
     @asynccontextmanager
     async def begin(self) -> AsyncIterator[tuple[Any, Run]]:
-        async def run_call(call: Call[T]) -> T:
+        async def run_call[T](call: Call[T]) -> T:
             return run(tx, self.inbox.outbox, call)
 
         with begin(self.inbox.db) as tx:
@@ -269,7 +264,7 @@ class _BlockingReceiver(_Receiver):
         return feed.fetch(cursor)
 
 
-def _complete(work: Coroutine[Any, Any, T]) -> T:
+def _complete[T](work: Coroutine[Any, Any, T]) -> T:
     try:
         work.send(None)
     except StopIteration as end:
@@ -283,7 +278,7 @@ def _complete(work: Coroutine[Any, Any, T]) -> T:
     raise AssertionError("a blocking receiver never pauses")
 
 
-class Inbox(_Settings, Generic[Tx]):
+class Inbox[Tx = Any](_Settings):
     """A consumer's inbox. It remembers ids for the time `keep`.
 
     `db` is a pool, SQLAlchemy's engine or session maker, or a connection or session with no open
@@ -295,25 +290,25 @@ class Inbox(_Settings, Generic[Tx]):
 
         @overload
         def __init__(
-            self: "Inbox[Any]", db: OpaquePool, consumer: str, **options: Unpack[_Options]
+            self: Inbox[Any], db: OpaquePool, consumer: str, **options: Unpack[_Options]
         ) -> None: ...
 
         @overload
-        def __init__(
-            self: "Inbox[T]",
+        def __init__[T](
+            self: Inbox[T],
             db: Pool[T] | SessionMaker[T],
             consumer: str,
             **options: Unpack[_Options],
         ) -> None: ...
 
         @overload
-        def __init__(
-            self: "Inbox[Single]", db: Single, consumer: str, **options: Unpack[_Options]
+        def __init__[Single: Transaction](
+            self: Inbox[Single], db: Single, consumer: str, **options: Unpack[_Options]
         ) -> None: ...
 
         @overload
-        def __init__(
-            self: "Inbox[T]", db: Engine[T], consumer: str, **options: Unpack[_Options]
+        def __init__[T](
+            self: Inbox[T], db: Engine[T], consumer: str, **options: Unpack[_Options]
         ) -> None: ...
 
         def __init__(self, db: Any, consumer: str, **options: Any) -> None: ...
@@ -337,35 +332,35 @@ class Inbox(_Settings, Generic[Tx]):
             _complete(_BlockingReceiver(self, handler, stop).read(feed))
 
 
-class AsyncInbox(_Settings, Generic[Tx]):
+class AsyncInbox[Tx = Any](_Settings):
     """`postrider.Inbox` for asyncio."""
 
     if TYPE_CHECKING:
 
         @overload
         def __init__(
-            self: "AsyncInbox[Any]", db: OpaquePool, consumer: str, **options: Unpack[_Options]
+            self: AsyncInbox[Any], db: OpaquePool, consumer: str, **options: Unpack[_Options]
         ) -> None: ...
 
         @overload
-        def __init__(
-            self: "AsyncInbox[T]",
+        def __init__[T](
+            self: AsyncInbox[T],
             db: Pool[Awaitable[T]] | SessionMaker[T],
             consumer: str,
             **options: Unpack[_Options],
         ) -> None: ...
 
         @overload
-        def __init__(
-            self: "AsyncInbox[AsyncSingle]",
-            db: AsyncSingle,
+        def __init__[Single: AsyncTransaction](
+            self: AsyncInbox[Single],
+            db: Single,
             consumer: str,
             **options: Unpack[_Options],
         ) -> None: ...
 
         @overload
-        def __init__(
-            self: "AsyncInbox[T]", db: Engine[T], consumer: str, **options: Unpack[_Options]
+        def __init__[T](
+            self: AsyncInbox[T], db: Engine[T], consumer: str, **options: Unpack[_Options]
         ) -> None: ...
 
         def __init__(self, db: Any, consumer: str, **options: Any) -> None: ...

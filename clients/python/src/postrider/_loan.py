@@ -15,7 +15,7 @@ from ._errors import Error
 
 # Every statement of these drivers, also of their cursors, passes one of these methods.
 _SENDERS = {"psycopg": ("wait",), "aiomysql": ("query", "begin", "commit", "rollback")}
-_running: ContextVar["Loan | None"] = ContextVar("postrider_loan", default=None)
+_running: ContextVar[Loan | None] = ContextVar("postrider_loan", default=None)
 
 
 class Loan:

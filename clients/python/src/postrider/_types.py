@@ -1,29 +1,20 @@
 """The shapes by which a type checker finds the type of a handler's transaction."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol, TypeVar
-
-if TYPE_CHECKING:
-    # With a default, the annotation `Inbox` needs no argument. Checkers bring this module along.
-    import typing_extensions
-
-    Tx = typing_extensions.TypeVar("Tx", default=typing_extensions.Any)
-else:
-    Tx = TypeVar("Tx")
-Lent = TypeVar("Lent", covariant=True)
+from typing import Protocol
 
 
-class Pool(Protocol[Lent]):
+class Pool[Lent](Protocol):
     """A pool of psycopg or psycopg2."""
 
     def getconn(self) -> Lent: ...
 
 
-class SessionMaker(Protocol[Lent]):
+class SessionMaker[Lent](Protocol):
     def __call__(self) -> Lent: ...
 
 
-class Engine(Protocol[Lent]):
+class Engine[Lent](Protocol):
     def connect(self) -> Lent: ...
 
 

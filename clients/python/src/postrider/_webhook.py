@@ -3,7 +3,7 @@
 import hmac
 from base64 import b64decode, b64encode
 from collections.abc import Mapping, Sequence
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from urllib.parse import quote
 from uuid import UUID, uuid4
 
@@ -48,7 +48,7 @@ def from_webhook(keys: str | Sequence[str], headers: Mapping[str, str], body: by
 def sign_webhook(key: str, event: Event) -> tuple[dict[str, str], bytes]:
     """For tests: returns the headers and the body with which the relay would send the event."""
     fields, body = encode(event, 0)
-    id, now = fields.get("id", str(uuid4())), datetime.now(timezone.utc)
+    id, now = fields.get("id", str(uuid4())), datetime.now(UTC)
     secret = b64decode(_check_keys(key)[0].removeprefix("whsec_") + "==")
     signature = hmac.digest(secret, f"{id}.{int(now.timestamp())}.".encode() + body, "sha256")
     own = fields.get("headers", {})

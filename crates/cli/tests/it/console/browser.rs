@@ -38,7 +38,7 @@ pub(super) struct Browser {
 impl Browser {
     /// Starts a browser that may only call `origin`.
     pub(super) fn start(origin: String) -> Self {
-        let axe = postrider_servers::cache_folder("axe-core-4.14.1").join(AXE);
+        let axe = postrider_servers::cache_folder("axe-core-4.14.2").join(AXE);
         let axe = std::fs::read_to_string(axe).expect("axe-core: cargo xtask services install");
         let mut command = Command::new("chromedriver");
         let profile = Home::new();
