@@ -147,6 +147,8 @@ impl<'a> Stage<'a> {
     /// Returns a command that runs at the workspace's root and finds all packaging tools.
     pub(super) fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = self.workspace.command(program);
+        // Debian's libraries come first, because another compiler may bring its own libgcc.
+        command.env("LD_LIBRARY_PATH", format!("/lib/{}-linux-gnu", std::env::consts::ARCH));
         command.env("PATH", &self.search_path).env("SOURCE_DATE_EPOCH", &self.epoch);
         command.env("LC_ALL", "C.UTF-8").env("TZ", "UTC").env("COLUMNS", "100");
         command.env_remove("POSTRIDER_CONFIG").env_remove("POSTRIDER_LOG");
