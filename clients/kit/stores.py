@@ -82,13 +82,13 @@ class Store:
         elif self.db["kind"] == "mysql":
             run_mysql(self.db, f"USE {self.db['name']}; {sql}")
         else:
-            with closing(sqlite3.connect(self.db["path"], 60)) as db:
+            with closing(sqlite3.connect(self.db["path"], timeout=60)) as db:
                 db.executescript(sql)
 
     def list_numbers(self, sql: str) -> list[int]:
         """Like `execute`, for a query with one column."""
         if self.db["kind"] == "sqlite":
-            with closing(sqlite3.connect(self.db["path"], 60)) as db:
+            with closing(sqlite3.connect(self.db["path"], timeout=60)) as db:
                 return [number for [number] in db.execute(sql)]
         if self.db["kind"] == "mysql":
             return list(map(int, run_mysql(self.db, f"USE {self.db['name']}; {sql}").split()))

@@ -48,7 +48,9 @@ def wrap_plain(
 
 
 async def open_sqlite3(db: Json, autocommit: bool, stack: AsyncExitStack) -> Open:
-    connection = sqlite3.connect(db["path"], 30, isolation_level=None, check_same_thread=False)
+    connection = sqlite3.connect(
+        db["path"], timeout=30, isolation_level=None, check_same_thread=False
+    )
     stack.callback(connection.close)
     return wrap_plain(connection, start="BEGIN IMMEDIATE")
 
