@@ -157,9 +157,7 @@ BEGIN
         -- version (4) and its variant.
         ifnull(NEW.id, CAST(randomblob(6) || substr(
             x'404142434445464748494a4b4c4d4e4f', 1 + abs(random() % 16), 1) || randomblob(1)
-            || substr(x'808182838485868788898a8b8c8d8e8f909192939495969798999a9b9c9d9e9f'
-                || x'a0a1a2a3a4a5a6a7a8a9aaabacadaeafb0b1b2b3b4b5b6b7b8b9babbbcbdbebf',
-                1 + abs(random() % 64), 1) || randomblob(7) AS BLOB)),
+            || substr(x'8090a0b0', 1 + abs(random() % 4), 1) || randomblob(7) AS BLOB)),
         NEW.key, NEW.topic, NEW.type, ifnull(NEW.content_type, 'application/octet-stream'),
         NEW.headers, CAST(ifnull(NEW.payload, x'') AS BLOB),
         -- The time is part of the event's position, so it must not be earlier than the previous
