@@ -35,9 +35,6 @@ const _: () = assert!(
     PURGE_DELAY.as_millis() * 5 < RETRY_BACKOFF_MS as u128 * 4,
     "nothing is sent again by then"
 );
-/// A word in a log text is hidden if it contains this many first characters of the OAuth token.
-/// That also hides a token that was cut short, and the same issuer's earlier tokens.
-const TOKEN_START_CHARS: usize = 10;
 /// How long one poll for the client's callbacks lasts. The library waits for whole milliseconds and
 /// spins for the rest, so this is just above a whole number of them.
 const POLL_TIME: Duration = Duration::from_micros(200_020);
@@ -92,15 +89,8 @@ impl ClientListener {
         self.bearer.as_ref().is_some_and(|bearer| bearer.current().is_none())
     }
 
-    /// Removes the token from a text of the client. A broker's refusal may repeat the token, and
-    /// the library may have cut it short.
-    fn hide_token(&self, text: &str) -> String {
-        let Some(token) = self.bearer.as_ref().and_then(Bearer::current) else {
-            return text.to_owned();
-        };
-        let start = String::from_iter(token.secret().expose().chars().take(TOKEN_START_CHARS));
-        let hide = |word| if str::contains(word, &start) { "<secret>" } else { word };
-        Vec::from_iter(text.split(' ').map(hide)).join(" ")
+    fn hide_tokens(&self, text: &str) -> String {
+        self.bearer.as_ref().map_or_else(|| text.to_owned(), |bearer| bearer.hide_tokens(text))
     }
 
     fn lock_health(&self) -> MutexGuard<'_, ClientHealth> {
@@ -132,7 +122,7 @@ impl ClientContext for ClientListener {
 
     /// Logs the client's message. It names brokers and their problems, never a record or a secret.
     fn log(&self, _: RDKafkaLogLevel, facility: &str, message: &str) {
-        let message = self.hide_token(message);
+        let message = self.hide_tokens(message);
         tracing::debug!(event = "kafka_client_log", "librdkafka {facility}: {message}");
     }
 
@@ -150,7 +140,7 @@ impl ClientContext for ClientListener {
                 return;
             }
         }
-        health.text = Some(correct_advice(self.hide_token(reason)));
+        health.text = Some(correct_advice(self.hide_tokens(reason)));
     }
 }
 
