@@ -7,7 +7,8 @@ postrider_core::codes! {
     RABBITMQ {
         Safety Problem RABBITMQ_TEMPORARY_QUEUE "rabbitmq.temporary-queue"
             "the broker deletes the queue with its unread events"
-            or "empty and delete the queue, and declare it as durable and without auto-delete";
+            or "empty and delete the queue, and declare it as durable, without auto-delete and \
+                x-expires";
         Optional Warning RABBITMQ_DROPS "rabbitmq.drops"
             "the queue drops confirmed events at a limit, unless a policy prevents it"
             or "set overflow to reject-publish, and give a quorum queue a high delivery limit";

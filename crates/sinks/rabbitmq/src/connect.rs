@@ -40,6 +40,8 @@ pub(crate) struct Connection {
     filter: FilterHandle,
     pub(crate) close_reason: CloseReason,
     pub(crate) major_version: Option<u8>,
+    /// Whether the sink may send to its queue, once it has found that queue.
+    pub(crate) verdict: tokio::sync::Mutex<Option<Result<()>>>,
     /// Whether the connection takes no new events. Those in flight may still be answered.
     is_retired: AtomicBool,
     /// Whether a caller has stopped waiting for the answer to an event in flight.
@@ -107,6 +109,7 @@ impl Connection {
             filter,
             close_reason,
             major_version: major_version.get().copied(),
+            verdict: tokio::sync::Mutex::default(),
             is_retired: AtomicBool::new(false),
             is_abandoned: AtomicBool::new(false),
             channel_count: AtomicUsize::new(0),

@@ -171,6 +171,12 @@ pub(crate) fn is_refusal(failure: &lapin::Error) -> bool {
         if matches!(reply.kind(), AMQPErrorKind::Soft(_)))
 }
 
+/// Returns whether the broker has found fault with a declaration's flags or arguments.
+pub(crate) fn is_precondition(failure: &lapin::Error) -> bool {
+    matches!(failure.kind(), Failure::ProtocolError(reply)
+        if matches!(reply.kind(), AMQPErrorKind::Soft(AMQPSoftError::PRECONDITIONFAILED)))
+}
+
 /// Returns the flag or argument in which an existing exchange or queue differs from a declaration.
 /// The broker names only the first difference. It compares `durable` and `auto_delete` before the
 /// arguments.

@@ -129,21 +129,35 @@ impl RabbitMq {
 
     /// Returns the connection, and opens a new one if it is not up.
     async fn ensure_connection(&self) -> Result<Arc<Connection>> {
-        self.connection.get(|| self.connect()).await
+        self.connection.get(|| self.open_connection()).await
     }
 
-    /// Opens a connection for events. Fails while the queue is unsafe, so each retry looks again.
-    async fn connect(&self) -> Result<Connection> {
-        let connection = self.open_connection().await?;
-        if self.topology.declare {
-            self.finish_in_time(&connection, self.topology.ensure(&connection)).await?;
+    /// Returns a connection for events. Fails while the queue is unsafe. A missing queue has no
+    /// verdict, so each call looks again.
+    async fn ensure_safe_connection(&self) -> Result<Arc<Connection>> {
+        let connection = self.ensure_connection().await?;
+        // Calls take turns, because each look needs a channel, and the broker may limit those.
+        let mut verdict = connection.verdict.lock().await;
+        if verdict.is_none() {
+            // Without the cut, each waiting call would wait out its own timeout on a silent broker.
+            *verdict = self.prepare_queue(&connection).await.inspect_err(|_| connection.cut())?;
         }
-        let risks = self.examine_queue(&connection).await?;
-        if let Err(refusal) = refuse_unsafe(risks, &self.config.accept) {
+        if let Some(Err(refusal)) = &*verdict {
+            // The next connection looks again, and declares the queue if it was deleted meanwhile.
             connection.close(self.config.timeout).await;
-            return Err(refusal);
+            return Err(refusal.clone());
         }
+        drop(verdict);
         Ok(connection)
+    }
+
+    /// Creates what `declare` asks for, and returns the verdict on the queue, if that exists.
+    async fn prepare_queue(&self, connection: &Connection) -> Result<Option<Result<()>>> {
+        if self.topology.declare {
+            self.finish_in_time(connection, self.topology.ensure(connection)).await?;
+        }
+        let risks = self.examine_queue(connection).await?;
+        Ok(risks.map(|risks| refuse_unsafe(risks, &self.config.accept).map(drop)))
     }
 
     async fn open_connection(&self) -> Result<Connection> {
@@ -159,28 +173,22 @@ impl RabbitMq {
         Ok(connection)
     }
 
-    async fn examine_queue(&self, connection: &Connection) -> Result<Vec<Notice>> {
-        let examining = self.topology.examine_queue(connection);
-        self.finish_in_time(connection, examining).await.map(Vec::from_iter)
+    async fn examine_queue(&self, connection: &Connection) -> Result<Option<Vec<Notice>>> {
+        self.finish_in_time(connection, self.topology.examine_queue(connection)).await
     }
 
     /// Returns the findings about the exchange and the queue, and the error if one is missing.
     async fn inspect(&self) -> Result<(Vec<Notice>, Option<Error>)> {
-        let connection = match self.ensure_connection().await {
-            Err(error) if error.is_unsafe_destination() => Arc::new(self.open_connection().await?),
-            connected => connected?,
-        };
+        let connection = self.ensure_connection().await?;
         let ensuring = self.topology.ensure(&connection);
         let (mut notices, missing) = match self.finish_in_time(&connection, ensuring).await {
             Err(error) if error.code() == Some(codes::SINK_DESTINATION) => (vec![], Some(error)),
             ensured => (ensured?, None),
         };
-        notices.extend(self.examine_queue(&connection).await?);
+        notices.extend(self.examine_queue(&connection).await?.unwrap_or_default());
         if self.topology.declare && missing.is_none() {
             self.finish_in_time(&connection, self.topology.compare_types(&connection)).await?;
         }
-        let limits = self.topology.examine_limits(&connection).map(Ok);
-        notices.extend(self.finish_in_time(&connection, limits).await?);
         Ok((notices, missing))
     }
 
@@ -492,7 +500,7 @@ impl Sink for RabbitMq {
         if records.is_empty() {
             return Vec::new();
         }
-        let connection = match self.ensure_connection().await {
+        let connection = match self.ensure_safe_connection().await {
             Ok(connection) => connection,
             Err(error) => return fail_call(records, &error),
         };

@@ -14,7 +14,9 @@ use crate::config::{ExchangeType, QueueType, RabbitMqConfig};
 use crate::connect::Connection;
 use crate::drops::warn_of_drops;
 use crate::encode::to_short_string;
-use crate::error::{find_current_value, find_difference, is_refusal, topology_error};
+use crate::error::{
+    find_current_value, find_difference, is_precondition, is_refusal, topology_error,
+};
 
 /// How often a declared quorum queue delivers a message again before it drops it: in effect, for
 /// ever. RabbitMQ 4 has a default of 20. Its value for no limit, -1, would not do: RabbitMQ 3 reads
@@ -22,6 +24,8 @@ use crate::error::{find_current_value, find_difference, is_refusal, topology_err
 const DELIVERY_LIMIT: i64 = 1_000_000_000_000_000;
 /// A queue type has at most 15 arguments that the broker compares.
 const MAX_ARGUMENTS: usize = 16;
+/// The time without a receiver after which the broker deletes a queue. Zero is invalid.
+const EXPIRES: &str = "x-expires";
 /// The argument that the broker compares last. With an invalid value, no queue can be created.
 const LAST_ARGUMENT: &str = "x-queue-leader-locator";
 
@@ -144,32 +148,44 @@ impl Topology {
         created.map_err(|failure| topology_error(&failure, &part.describe()))
     }
 
-    /// Returns a notice if the broker will delete the queue with its messages. Finds nothing if the
-    /// queue is missing, or if the user lacks the configure permission on it.
+    /// Returns how the queue can lose events, or `None` if it is missing. Finds nothing if the user
+    /// lacks the configure permission on it.
     ///
     /// # Errors
     /// `Transient` if the broker gives no answer.
-    pub(crate) async fn examine_queue(&self, connection: &Connection) -> Result<Option<Notice>> {
-        let Some(name) = &self.queue else { return Ok(None) };
+    pub(crate) async fn examine_queue(
+        &self,
+        connection: &Connection,
+    ) -> Result<Option<Vec<Notice>>> {
+        let Some(name) = &self.queue else { return Ok(Some(Vec::new())) };
         let part = Part::Queue(name);
         let Err(failure) = self.declare_part(connection, part, Mode::Invalid).await else {
-            return Ok(None);
+            return Ok(Some(Vec::new()));
         };
-        let risk = match find_difference(&failure) {
-            Some("durable") => "is not durable, so a restart of RabbitMQ deletes it",
-            Some("auto_delete") => "has auto-delete, so it ends with its last receiver",
-            _ if is_refusal(&failure) => return Ok(None),
-            _ => return Err(topology_error(&failure, &part.describe())),
+        let report = |risk: &str| {
+            let problem = format!("the queue {:?} {risk}", name.as_str());
+            codes::RABBITMQ_TEMPORARY_QUEUE.notice(problem)
         };
-        let problem = format!("the queue {:?} {risk}", name.as_str());
-        Ok(Some(codes::RABBITMQ_TEMPORARY_QUEUE.notice(problem)))
-    }
-
-    /// Returns a warning if the queue's arguments let it drop events.
-    pub(crate) async fn examine_limits(&self, connection: &Connection) -> Option<Notice> {
-        let name = self.queue.as_ref()?;
-        let arguments = self.learn_arguments(connection, name).await?;
-        warn_of_drops(name.as_str(), &arguments, connection.major_version)
+        Ok(Some(match find_difference(&failure) {
+            Some("durable") => vec![report("is not durable, so a restart of RabbitMQ deletes it")],
+            Some("auto_delete") => {
+                vec![report("has auto-delete, so it ends with its last receiver")]
+            }
+            Some(_) => {
+                let arguments = self.learn_arguments(connection, name).await.unwrap_or_default();
+                // No policy can lift this limit, because the broker takes the lower value.
+                let expiry = arguments.inner().get(EXPIRES).and_then(AMQPValue::as_long_long_int);
+                let expiry = expiry.map(|ms| {
+                    report(&format!("has {EXPIRES}, so it ends after {ms} ms without a receiver"))
+                });
+                let drops = warn_of_drops(name.as_str(), &arguments, connection.major_version);
+                expiry.into_iter().chain(drops).collect()
+            }
+            // The broker judges the arguments themselves only if it would create the queue.
+            None if is_precondition(&failure) => return Ok(None),
+            None if is_refusal(&failure) => Vec::new(),
+            None => return Err(topology_error(&failure, &part.describe())),
+        }))
     }
 
     /// Learns the arguments of an existing, durable queue. Each refusal of a declaration names the
@@ -182,7 +198,7 @@ impl Topology {
     ) -> Option<FieldTable> {
         let mut arguments = self.build_queue_arguments(Mode::Active).inner().clone();
         // Older brokers do not know the last argument. This one keeps them from creating the queue.
-        arguments.insert("x-expires".into(), AMQPValue::LongInt(0));
+        arguments.insert(EXPIRES.into(), AMQPValue::LongInt(0));
         arguments.insert(LAST_ARGUMENT.into(), AMQPValue::LongString("invalid".into()));
         // A retired connection keeps its last channels for the events in flight.
         for _ in (0..MAX_ARGUMENTS).take_while(|_| connection.is_up()) {
@@ -234,7 +250,7 @@ impl Topology {
         }
         match mode {
             Mode::Passive | Mode::TypeOnly => {}
-            Mode::Invalid => add("x-expires", AMQPValue::LongInt(0)),
+            Mode::Invalid => add(EXPIRES, AMQPValue::LongInt(0)),
             Mode::Active => {
                 // If a policy limits the queue's length, the default is to drop its oldest events.
                 add("x-overflow", AMQPValue::LongString("reject-publish".into()));

@@ -112,6 +112,36 @@ async fn events_wait_until_a_temporary_queue_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_temporary_queue_that_appears_after_the_connect_gets_no_event() {
+    let (broker, config) = prepare_missing_queue().await;
+    let (sink, event) = (sink(&config), one("a", 1));
+    // The second round is a receiver that restarts while the sink waits.
+    for _ in 0..2 {
+        assert!(!fail(&sink, &event).await.is_unsafe_destination());
+        declare_temporary(&broker, true, true).await;
+        assert_eq!(fail(&sink, &event).await.code(), Some(RABBITMQ_TEMPORARY_QUEUE));
+        assert_eq!(broker.client.delete_queue(&broker.queue).await.expect("deleted"), 0);
+    }
+    broker.client.declare_queue(&broker.queue, &[]).await.expect("declared");
+    confirm(&sink, &event).await;
+    assert_eq!(broker.read_ids().await, [event.event.id()]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_that_expires_gets_no_event() {
+    for queue_type in ["classic", "quorum"] {
+        let (broker, config) = prepare_missing_queue().await;
+        let arguments =
+            [("x-expires", AMQPValue::LongInt(600_000)), ("x-queue-type", to_value(queue_type))];
+        broker.client.declare_queue(&broker.queue, &arguments).await.expect("declared");
+        let error = fail(&sink(&config), &one("a", 1)).await;
+        assert_eq!(error.code(), Some(RABBITMQ_TEMPORARY_QUEUE), "{queue_type}");
+        assert!(error.chain().contains("after 600000 ms"), "{}", error.chain());
+        assert_eq!(broker.client.delete_queue(&broker.queue).await.expect("deleted"), 0);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_temporary_queue_gets_events_if_its_risk_is_accepted() {
     let (broker, config) = prepare_missing_queue().await;
     declare_temporary(&broker, false, false).await;
