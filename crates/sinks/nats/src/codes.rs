@@ -16,7 +16,7 @@ postrider_core::codes! {
             or "set discard = new on the stream";
         Safety Problem NATS_RETENTION "nats.retention"
             "the stream drops the events that no consumer wants"
-            or "create durable consumers first, or set retention = limits";
+            or "create durable consumers without an inactive_threshold, or set retention = limits";
         Advice Warning NATS_DUPLICATE_WINDOW "nats.duplicate-window"
             "the stream stores an event twice if a retry comes late"
             or "make duplicate_window longer than the retries and the longest outage";

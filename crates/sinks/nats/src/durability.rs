@@ -12,7 +12,8 @@ use crate::subjects::has_overlap;
 /// The most consumers whose filters are read. The answer takes about a kilobyte for each, and must
 /// stay far below the limit for a message.
 const MAX_CONSUMERS: usize = 128;
-const CREATE_CONSUMERS: &str = "create durable consumers first, or set retention = limits";
+const CREATE_CONSUMERS: &str =
+    "create durable consumers without an inactive_threshold, or set retention = limits";
 
 /// What decides whether a stream keeps an event.
 pub(crate) struct Durability {
@@ -78,8 +79,9 @@ pub(crate) async fn fetch_interest(
     let list: ConsumerList = connection.call_api(&operation, Bytes::new()).await?;
     let mut filters = Vec::new();
     let consumers = list.consumers.into_iter().flatten().map(|consumer| consumer.config);
-    // An ephemeral consumer ends with its client, and takes its unread events along.
-    for consumer in consumers.filter(|consumer| !consumer.durable_name.is_empty()) {
+    // Any other consumer ends while its client is away, and takes its unread events along.
+    for consumer in consumers.filter(|it| !it.durable_name.is_empty() && it.inactive_threshold == 0)
+    {
         if consumer.filter_subject.is_empty() && consumer.filter_subjects.is_empty() {
             return Ok(None);
         }

@@ -135,6 +135,8 @@ pub(crate) struct ConsumerInfo {
 #[serde(default)]
 pub(crate) struct ConsumerConfig {
     pub(crate) durable_name: String,
+    /// The nanoseconds without a receiver after which the server deletes the consumer, or 0.
+    pub(crate) inactive_threshold: i64,
     pub(crate) filter_subject: String,
     pub(crate) filter_subjects: Vec<String>,
 }

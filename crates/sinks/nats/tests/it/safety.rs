@@ -162,6 +162,10 @@ async fn with_interest_retention_each_subject_needs_a_consumer() {
         let inactive_threshold = Duration::from_secs(600);
         let ephemeral = pull::Config { inactive_threshold, ..Default::default() };
         stream.create_consumer(ephemeral).await.expect("a consumer");
+        // Nor does a durable one that the server deletes when it is idle.
+        let durable_name = Some("idle".into());
+        let expiring = pull::Config { durable_name, inactive_threshold, ..Default::default() };
+        stream.create_consumer(expiring).await.expect("a consumer");
         let sinks = [sink(&configure(&server)), sink(&configure(&server).stream(STREAM))];
         for sink in &sinks {
             sink.check().await.expect("some subjects are kept");
