@@ -14,6 +14,10 @@ postrider_core::codes! {
             "while the other replicas lag, an event can be confirmed although only one broker has \
                 it"
             or "set min.insync.replicas=2 on the topic";
+        Optional Note KAFKA_UNCHECKED "kafka.unchecked"
+            "the sink sends events although it cannot see whether several brokers store them"
+            or "grant the relay's user DescribeConfigs on the topic, or make sure yourself that \
+                min.insync.replicas is 2";
         Delivery Problem KAFKA_SIZE "kafka.size" "the broker refuses events of this size"
             => "set max.message.bytes=22020096 on the topic, which fits the largest event";
         Delivery Problem KAFKA_RECORD "kafka.record" "a rule of the topic rejects these events"

@@ -66,7 +66,7 @@ impl KnownTopics {
 
 /// A topic that exists.
 pub(crate) struct ExaminedTopic {
-    /// How the topic can lose events, if it can.
+    /// How the topic can lose events, or that the sink cannot see whether it can.
     pub(crate) risk: Option<Notice>,
     is_healthy: bool,
 }
@@ -181,7 +181,11 @@ fn find_risk(topic: &str, layout: Layout, minimum: Option<&str>) -> Option<Notic
             ))
         });
     }
-    (minimum == Some("1")).then(|| {
+    let Some(minimum) = minimum else {
+        let problem = format!("the sink cannot read {MIN_IN_SYNC} of the topic {topic}");
+        return Some(codes::KAFKA_UNCHECKED.notice(problem));
+    };
+    (minimum == "1").then(|| {
         // With two replicas, the higher minimum stops delivery at each restart of a broker.
         let more = if replicas == 2 { ", and give it a third replica" } else { "" };
         codes::KAFKA_MIN_IN_SYNC
@@ -204,7 +208,8 @@ mod tests {
             (1, 3, Some("1"), Some("kafka.min-in-sync")),
             (1, 1, Some("1"), None),
             (3, 3, Some("2"), None),
-            (3, 3, None, None),
+            (3, 3, None, Some("kafka.unchecked")),
+            (1, 1, None, None),
         ] {
             let risk = find_risk(
                 "orders",

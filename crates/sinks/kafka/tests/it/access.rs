@@ -5,11 +5,12 @@
 
 use std::net::SocketAddr;
 
-use postrider_core::{ErrorKind, Outcome, Secret, Sink};
-use postrider_servers::kafka::Kafka;
+use postrider_core::{ErrorKind, Notice, Outcome, Secret, Sink};
 use postrider_servers::kafka::Operation::{self, Describe, Read, Write};
+use postrider_servers::kafka::{Kafka, Options};
 use postrider_servers::kafka::{PLAIN_PASSWORD as PASSWORD, PLAIN_USER, Resource, Tenant};
 use postrider_servers::tokens::TokenService;
+use postrider_servers::wait::Wait;
 use postrider_sink_kafka::{AuthConfig, AuthMethod};
 use postrider_sink_kafka::{KafkaConfig, Sasl};
 
@@ -117,6 +118,32 @@ async fn certificates_are_verified_on_both_sides() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_missing_right_is_named_and_events_flow_once_it_is_granted() {
     tokio::join!(check_missing_right(true), check_missing_right(false));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_minimum_of_replicas_that_the_login_cannot_read_is_reported_and_stops_nothing() {
+    let options = Options { nodes: 3, logins: true, ..Options::default() };
+    let cluster = tokio::task::block_in_place(|| Kafka::launch(&options)).expect("it starts");
+    let broker = Tenant::join(&cluster);
+    make_topic(&broker, TOPIC, 1, &[("min.insync.replicas", "1")]);
+    let unrestricted = config(&broker).topic(broker.name(TOPIC));
+    let settings = add_user(&broker, unrestricted.clone(), broker.logins().expect("Kafka").sasl);
+    grant(&broker, Write, Resource::Topic, TOPIC);
+    let wait_for_finding = async |settings: &KafkaConfig, code| {
+        // Each node learns of a new right a little later.
+        let wait = Wait::new("the finding", PATIENCE);
+        loop {
+            let found = sink(settings).examine().await;
+            if found.iter().flatten().map(Notice::code_id).eq([Some(code)]) {
+                break;
+            }
+            assert!(wait.pause_async().await.is_ok(), "{code}: {found:?}");
+        }
+    };
+    wait_for_finding(&unrestricted, "kafka.min-in-sync").await;
+    wait_for_finding(&settings, "kafka.unchecked").await;
+    deliver(&sink(&settings), &[one("a", 1)]).await;
 }
 
 async fn check_missing_right(has_transactions: bool) {
