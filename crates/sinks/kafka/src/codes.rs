@@ -7,7 +7,9 @@ postrider_core::codes! {
     KAFKA {
         Connect Problem KAFKA_TRANSACTIONS "kafka.transactions"
             "without transactions, a delayed event can arrive after newer events of its key"
-            or "let the brokers and the login use transactions, or set transactions = false";
+            or "grant Write and Describe on the transactional ids, and with fewer than three \
+                brokers lower transaction.state.log.replication.factor and \
+                transaction.state.log.min.isr; or set transactions = false";
         Safety Problem KAFKA_REPLICAS "kafka.replicas" "events are lost if one broker fails"
             or "raise the topic's replication factor to 3";
         Safety Problem KAFKA_MIN_IN_SYNC "kafka.min-in-sync"

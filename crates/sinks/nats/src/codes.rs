@@ -13,7 +13,8 @@ postrider_core::codes! {
             or "use file storage with the default persist_mode, in a new stream";
         Safety Problem NATS_DISCARD "nats.discard"
             "a full stream loses events instead of making the relay wait"
-            or "set discard = new on the stream";
+            or "set discard = new on the stream, and discard_new_per_subject = true if it has a \
+                limit for each subject";
         Safety Problem NATS_RETENTION "nats.retention"
             "the stream drops the events that no consumer wants"
             or "create durable consumers without an inactive_threshold, or set retention = limits";
