@@ -29,3 +29,6 @@ source.addEventListener("cursor", saveCursor);
 source.onerror = (error) => {
   if (source.readyState === EventSource.CLOSED) throw new Error(error.message);
 };
+
+// EventSource's timer does not keep Node.js running, so the program would end before it reconnects.
+setInterval(() => {}, 60_000);
