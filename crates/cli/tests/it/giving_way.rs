@@ -2,6 +2,7 @@
 //!
 //! Invariant: loss and order are judged by the receivers' own record.
 
+mod idle;
 mod mistakes;
 pub(crate) mod poison;
 

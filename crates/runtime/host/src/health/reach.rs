@@ -1,8 +1,9 @@
 //! Finds out which sinks a relay reaches, and makes it give way to a peer that reaches more.
 //!
 //! Invariant: a relay steps aside only if a peer has succeeded at a sink after this relay failed
-//! there, and this relay has then failed again. So an outage for all moves no lease, neither when
-//! it begins nor when it ends. Leases alone keep the order, whatever is decided here.
+//! there, and this relay has then failed again. For a peer without events, a passed check counts as
+//! that success. So an outage for all moves no lease among relays that have events, neither when it
+//! begins nor when it ends. Leases alone keep the order, whatever is decided here.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,6 +26,12 @@ const REFUSAL_TTL: Duration = Duration::from_secs(30);
 /// How long a relay stays aside for a sink that passes its check. Only sending events again can
 /// show that such a sink works, and each failed try delays those events.
 const REST: Duration = Duration::from_secs(300);
+/// What is left of that time if an idle peer has taken the events, and they fail there too. In an
+/// outage for all, it keeps the two from passing the events back and forth every few seconds.
+const SHORT_REST: Duration = Duration::from_secs(60);
+/// For how long a peer must neither confirm nor fail to count as idle. A peer that has events
+/// notices an outage within this time.
+const IDLE_AFTER: Duration = SUSPECT_AFTER.saturating_mul(2);
 
 /// How well a relay reaches a sink, worst first. Relays post the numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,6 +71,14 @@ fn list_gains<'a>(one: &Reaches, other: &'a Reaches) -> Vec<&'a ConsumerName> {
     let is_gain =
         |sink: &&ConsumerName| one.get(*sink).is_some_and(|it| it.is_better(other[*sink]));
     other.keys().filter(is_gain).collect()
+}
+
+/// Returns the sinks whose events fail at `own`, and for which `peer` has had none to try.
+fn list_untried<'a>(peer: &Reaches, own: &'a Reaches) -> Vec<&'a ConsumerName> {
+    let is_untried = |sink: &&ConsumerName| {
+        own[*sink] == Reach::Failing && peer.get(*sink) == Some(&Reach::Checked)
+    };
+    own.keys().filter(is_untried).collect()
 }
 
 /// Returns whether `peer` reaches every sink that `own` reaches.
@@ -125,6 +140,8 @@ struct Probe {
     /// Since when this relay or a peer does not reach the sink.
     suspected_at: Option<Instant>,
     rests_until: Option<Instant>,
+    /// Whether an idle peer has got this relay's events, and has not shown a result yet.
+    is_peer_trying: bool,
 }
 
 impl Probe {
@@ -159,6 +176,16 @@ impl Probe {
             None if is_fresh(self.checked_at) => Reach::Checked,
             None => Reach::Assumed,
         })
+    }
+
+    /// Shortens the rest if the peers that were to try the events fail too.
+    fn judge_try(&mut self, peers: &[Reach], now: Instant) {
+        if self.is_peer_trying && peers.contains(&Reach::Delivering) {
+            self.is_peer_trying = false;
+        } else if self.is_peer_trying && peers.iter().any(|reach| reach.is_bad()) {
+            self.is_peer_trying = false;
+            self.rests_until = self.rests_until.min(Some(now + SHORT_REST));
+        }
     }
 
     /// A sink that fails is checked ever more rarely. One that passes is checked only for a peer.
@@ -197,6 +224,8 @@ pub(crate) struct SinkProbes {
     own: Reaches,
     /// Since when a peer reaches more.
     outdone_at: Option<Instant>,
+    /// Since when a peer has had no events for a sink that fails here.
+    untried_at: Option<Instant>,
     has_given_way: bool,
 }
 
@@ -207,8 +236,9 @@ impl SinkProbes {
         let probes = status.snapshot().sinks.into_iter().map(new).collect();
         status.aside().send_replace(true);
         status.begin_comparing();
-        let (checks, own, outdone_at, has_given_way) = Default::default();
-        let mut all = Self { status, sinks, probes, checks, own, outdone_at, has_given_way };
+        let (checks, own, outdone_at, untried_at, has_given_way) = Default::default();
+        let mut all =
+            Self { status, sinks, probes, checks, own, outdone_at, untried_at, has_given_way };
         all.update(&[]);
         all
     }
@@ -255,7 +285,9 @@ impl SinkProbes {
             }
             let reach = probe.observe(snapshot, self.status.count_attempts(name), now);
             let others = peers.iter().filter_map(|peer| peer.reaches.get(name).copied());
-            let is_suspected = others.chain(reach).any(Reach::is_bad);
+            let others = Vec::from_iter(others);
+            probe.judge_try(&others, now);
+            let is_suspected = others.into_iter().chain(reach).any(Reach::is_bad);
             probe.suspected_at = is_suspected.then(|| probe.suspected_at.unwrap_or(now));
             has_suspect |= is_suspected;
             self.own.extend(reach.map(|reach| (name.clone(), reach)));
@@ -278,16 +310,19 @@ impl SinkProbes {
         if has_suspect { self.own.clone() } else { Reaches::new() }
     }
 
-    /// Steps aside for a peer that reaches more, or returns to help one that reaches less.
+    /// Steps aside for a peer that reaches more, or returns to help one that reaches less. An idle
+    /// peer can show that only with events, so it gets those that keep failing here.
     pub(super) fn give_way(&mut self, peers: &[Report]) {
         let Self { own, probes, status, .. } = self;
         let now = Instant::now();
         let covering = peers.iter().filter(|peer| is_covered(own, &peer.reaches));
-        let lost = Vec::from_iter(covering.flat_map(|peer| list_gains(&peer.reaches, own)));
+        let lost = Vec::from_iter(covering.clone().flat_map(|it| list_gains(&it.reaches, own)));
+        let untried = Vec::from_iter(covering.flat_map(|it| list_untried(&it.reaches, own)));
         self.outdone_at = (!lost.is_empty()).then(|| self.outdone_at.unwrap_or(now));
+        self.untried_at = (!untried.is_empty()).then(|| self.untried_at.unwrap_or(now));
         let is_aside = *status.aside().borrow();
         if is_aside {
-            self.outdone_at = None;
+            (self.outdone_at, self.untried_at) = (None, None);
             if lost.is_empty() && peers.iter().any(|it| !list_gains(own, &it.reaches).is_empty()) {
                 status.aside().send_replace(false);
             }
@@ -296,22 +331,26 @@ impl SinkProbes {
         if std::mem::take(&mut self.has_given_way) {
             tracing::info!(event = "relay_returned", "taking a share of the partitions again");
         }
-        for sink in lost {
+        let lost = lost.into_iter().map(|sink| (sink, false));
+        for (sink, is_peer_idle) in lost.chain(untried.into_iter().map(|sink| (sink, true))) {
+            let idle_at = self.untried_at.map(|at| at + IDLE_AFTER);
+            let outdone_at = if is_peer_idle { idle_at } else { self.outdone_at };
             let Some(probe) = probes.get_mut(sink) else { continue };
             let failed_at = if probe.error.is_some() { probe.checked_at } else { probe.failed_at };
             let counts = status.count_attempts(sink);
             if probe.error.is_none() && !counts.is_sink_suspect {
                 // The few events that fail are the likely cause, and the peer shows that there is
                 // no outage. So their attempts count, although this relay has no other events.
-                if counts.is_proven {
+                if counts.is_proven && !is_peer_idle {
                     status.record_confirmed_elsewhere(sink);
                 }
-            } else if failed_at >= self.outdone_at {
+            } else if failed_at >= outdone_at {
                 tracing::warn!(
                     event = "relay_stepped_aside",
                     %sink, "another relay reaches this sink; handing all partitions over"
                 );
                 probe.rests_until = probe.error.is_none().then(|| now + REST);
+                probe.is_peer_trying = is_peer_idle;
                 status.aside().send_replace(true);
                 self.has_given_way = true;
                 return;
@@ -345,6 +384,20 @@ mod tests {
         assert!(is_outdone(&[Down, Assumed], &[Checked, Assumed]));
         assert!(!is_outdone(&[Down, Assumed], &[Checked, Failing]));
         assert!(!is_outdone(&[Down, Assumed], &[Checked]));
+    }
+
+    #[test]
+    fn only_a_failure_of_the_peer_that_tries_the_events_shortens_the_rest() {
+        let now = Instant::now();
+        let find_rest = |rounds: &[&[Reach]]| {
+            let rests_until = Some(now + REST);
+            let mut probe = Probe { rests_until, is_peer_trying: true, ..Probe::default() };
+            rounds.iter().for_each(|peers| probe.judge_try(peers, now));
+            probe.rests_until.map(|until| until - now)
+        };
+        assert_eq!(find_rest(&[&[Checked], &[Failing], &[Delivering]]), Some(SHORT_REST));
+        assert_eq!(find_rest(&[&[Checked], &[Delivering], &[Failing]]), Some(REST));
+        assert_eq!(find_rest(&[&[Failing, Delivering]]), Some(REST));
     }
 
     #[test]
