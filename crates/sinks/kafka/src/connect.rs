@@ -363,4 +363,31 @@ mod tests {
         let failures = wait_for(Duration::from_secs(60), failures).expect("in time");
         assert!(matches!(failures.expect("reported")[..], [(0, _)]));
     }
+
+    #[test]
+    fn a_process_may_exit_while_clients_start_and_end() {
+        const IS_CHILD: &str = "POSTRIDER_TEST_EXIT_EARLY";
+        if std::env::var_os(IS_CHILD).is_some() {
+            let login = Arc::new(Login::new(&KafkaConfig::new("127.0.0.1:1")).expect("valid"));
+            let (opened, was_opened) = std::sync::mpsc::channel();
+            for _ in 0..4 {
+                let (login, opened) = (Arc::clone(&login), opened.clone());
+                thread::spawn(move || {
+                    loop {
+                        let _ = opened.send(Producer::open(&login, None).is_ok());
+                    }
+                });
+            }
+            assert!(was_opened.iter().take(8).all(|is_open| is_open));
+            return;
+        }
+        let program = std::env::current_exe().expect("a path");
+        for round in 0..40 {
+            let mut child = std::process::Command::new(&program);
+            child.arg("a_process_may_exit_while_clients_start_and_end").env(IS_CHILD, "1");
+            let ended = child.output().expect("started");
+            assert!(ended.status.success(), "round {round}: {ended:?}");
+            assert!(String::from_utf8_lossy(&ended.stdout).contains("1 passed"), "{ended:?}");
+        }
+    }
 }

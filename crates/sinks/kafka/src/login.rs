@@ -82,6 +82,9 @@ impl Reload for Credentials {
 impl Login {
     /// Checks addresses, login and the library's settings; connects to nothing.
     pub(crate) fn new(config: &KafkaConfig) -> Result<Self> {
+        // librdkafka's threads use OpenSSL even without TLS, and may outlive `main`. Started here,
+        // before any client, OpenSSL does not free its state under them when the process exits.
+        openssl_sys::init();
         config.check()?;
         let mut is_local = true;
         for (index, broker) in config.brokers.split(',').enumerate() {
