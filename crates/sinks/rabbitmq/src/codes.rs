@@ -9,9 +9,13 @@ postrider_core::codes! {
             "the broker deletes the queue with its unread events"
             or "empty and delete the queue, and declare it as durable, without auto-delete and \
                 x-expires";
-        Optional Warning RABBITMQ_DROPS "rabbitmq.drops"
-            "the queue drops confirmed events at a limit, unless a policy prevents it"
-            or "set overflow to reject-publish, and give a quorum queue a high delivery limit";
+        Safety Problem RABBITMQ_LENGTH_LIMIT "rabbitmq.length-limit"
+            "the queue drops its oldest events at its length limit"
+            or "empty and delete the queue, and declare it with x-overflow: reject-publish";
+        Optional Warning RABBITMQ_DELIVERY_LIMIT "rabbitmq.delivery-limit"
+            "the queue drops an event that its receivers keep returning, unless a policy prevents \
+                it"
+            or "give the queue a policy with a high delivery-limit";
         Optional Note RABBITMQ_QUEUE_TYPE "rabbitmq.queue-type" "a classic queue is not replicated"
             or "in a cluster, declare a new queue with queue_type = \"quorum\"";
         Optional Note RABBITMQ_UNCHECKED "rabbitmq.unchecked"

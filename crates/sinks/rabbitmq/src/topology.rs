@@ -12,7 +12,7 @@ use postrider_encoding::Template;
 use crate::codes;
 use crate::config::{ExchangeType, QueueType, RabbitMqConfig};
 use crate::connect::Connection;
-use crate::drops::warn_of_drops;
+use crate::drops::find_drops;
 use crate::encode::to_short_string;
 use crate::error::{
     find_current_value, find_difference, is_precondition, is_refusal, topology_error,
@@ -178,7 +178,7 @@ impl Topology {
                 let expiry = expiry.map(|ms| {
                     report(&format!("has {EXPIRES}, so it ends after {ms} ms without a receiver"))
                 });
-                let drops = warn_of_drops(name.as_str(), &arguments, connection.major_version);
+                let drops = find_drops(name.as_str(), &arguments, connection.major_version);
                 expiry.into_iter().chain(drops).collect()
             }
             // The broker judges the arguments themselves only if it would create the queue.

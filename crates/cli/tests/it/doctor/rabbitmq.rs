@@ -75,11 +75,12 @@ impl Broker {
     fn check_named_queue(&self) {
         let keys = |queue| format!("{GUEST}\nexchange = 'late'\nqueue = '{queue}'\ndeclare = true");
         self.declare("short", &[("x-max-length", AMQPValue::LongInt(5))]);
-        let (warned, _) = self.prepare(&keys("short"));
-        warned.expect_saying("rabbitmq.drops", "give it the policy");
+        let (refused, _) = self.prepare(&keys("short"));
+        refused.expect_saying("rabbitmq.length-limit", "x-overflow: reject-publish");
         let (quiet, _) = self.prepare(&keys("absent"));
-        for command in [&["init"][..], &["config", "plan"]] {
-            assert_says(&warned.home.postrider(command).expect(0).out, "drops its oldest events");
+        for (command, status) in [(&["init"][..], 1), (&["config", "plan"], 8)] {
+            let ended = refused.home.postrider(command).expect(status);
+            assert_says(&(ended.out + &ended.err), "drops its oldest events");
             let said = quiet.home.postrider(command).expect(0).out;
             assert!(!said.contains("not checked") && !said.contains("drops"), "{said}");
         }

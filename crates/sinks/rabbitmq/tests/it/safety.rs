@@ -9,7 +9,9 @@ use postrider_core::codes::SINK_DESTINATION;
 use postrider_core::{ErrorKind, Notice, Secret, Sink};
 use postrider_servers::fixtures::rabbitmq::{AMQPValue, to_value};
 use postrider_servers::wait::{DEADLINE, Wait};
-use postrider_sink_rabbitmq::codes::{RABBITMQ_DROPS, RABBITMQ_TEMPORARY_QUEUE};
+use postrider_sink_rabbitmq::codes::{
+    RABBITMQ_DELIVERY_LIMIT, RABBITMQ_LENGTH_LIMIT, RABBITMQ_TEMPORARY_QUEUE,
+};
 use postrider_sink_rabbitmq::{QueueType, RabbitMqConfig};
 
 use crate::proxy::start_fault_proxy;
@@ -190,23 +192,38 @@ async fn examine_queue_with(major_version: u8, arguments: &[(&str, AMQPValue)]) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_queue_that_probably_drops_events_gets_them_with_a_warning() {
+async fn events_wait_for_a_queue_that_drops_them_at_its_length_limit() {
     let length = || ("x-max-length", AMQPValue::LongInt(5));
     let bytes = ("x-max-length-bytes", AMQPValue::LongInt(5_000));
-    let quorum = || ("x-queue-type", to_value("quorum"));
     let ttl = ("x-message-ttl", AMQPValue::LongInt(600_000));
-    let single = ("x-single-active-consumer", AMQPValue::Boolean(true));
-    for (version, arguments, words) in [
-        (3, vec![ttl, length()], r#"length limit; give it the policy {"overflow": "reject-"#),
-        (3, vec![length(), ("x-overflow", to_value("drop-head"))], "empty and delete it"),
-        (4, vec![quorum()], "drops an event after 20 redeliveries; give it the policy"),
-        (4, vec![quorum(), bytes, single], "length limit, and an event after 20 redeliveries"),
+    for arguments in [
+        vec![ttl, length()],
+        vec![length(), ("x-overflow", to_value("drop-head"))],
+        vec![("x-queue-type", to_value("quorum")), bytes],
     ] {
-        let notices = examine_queue_with(version, &arguments).await;
-        let [notice] = &notices[..] else { panic!("{arguments:?}: {notices:?}") };
-        assert_eq!(notice.code, Some(RABBITMQ_DROPS));
-        assert!(notice.contains(words), "{notice}");
+        let (broker, config) = prepare_missing_queue().await;
+        broker.client.declare_queue(&broker.queue, &arguments).await.expect("declared");
+        let (waiting, event) = (sink(&config), one("a", 1));
+        for error in [fail(&waiting, &event).await, waiting.check().await.expect_err("unsafe")] {
+            assert_eq!(error.code(), Some(RABBITMQ_LENGTH_LIMIT), "{arguments:?}");
+        }
+        let accepting = sink(&config.accept(vec![RABBITMQ_LENGTH_LIMIT.id.to_owned()]));
+        confirm(&accepting, &one("b", 1)).await;
+        assert_eq!(broker.client.delete_queue(&broker.queue).await.expect("deleted"), 1);
+
+        let corrected = [length(), ("x-overflow", to_value("reject-publish"))];
+        broker.client.declare_queue(&broker.queue, &corrected).await.expect("declared");
+        confirm(&waiting, &event).await;
+        assert_eq!(broker.read_ids().await, [event.event.id()]);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_quorum_queue_with_the_default_delivery_limit_gets_events_with_a_warning() {
+    let notices = examine_queue_with(4, &[("x-queue-type", to_value("quorum"))]).await;
+    let [notice] = &notices[..] else { panic!("{notices:?}") };
+    assert_eq!(notice.code, Some(RABBITMQ_DELIVERY_LIMIT));
+    assert!(notice.contains("give it the policy"), "{notice}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
