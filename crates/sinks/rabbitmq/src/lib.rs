@@ -18,6 +18,7 @@ mod in_flight;
 #[cfg(feature = "kind")]
 pub mod kind;
 mod login;
+mod prepare;
 mod publish;
 mod reach;
 mod runtime;

@@ -6,8 +6,8 @@
 
 use std::fmt;
 use std::pin::pin;
+use std::sync::Mutex;
 use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -24,8 +24,6 @@ use postrider_encoding::{Composer, Escape, Template};
 use postrider_transport::outcomes::{Settled, fail_call};
 use postrider_transport::{Reloading, SharedConnection};
 use tokio::time::{Instant, timeout};
-use tracing::Dispatch;
-use tracing::instrument::WithSubscriber;
 
 use crate::batching::Batching;
 use crate::channel_limit::ChannelLimit;
@@ -40,7 +38,6 @@ use crate::error::{
 };
 use crate::in_flight::{BatchConfirmations, OutgoingMessage, SendPermit};
 use crate::login::Login;
-use crate::reach::try_each_server;
 use crate::topology::Topology;
 use crate::wait::{AnswerGuard, check_usable, wait_while_connected};
 
@@ -68,19 +65,19 @@ const PROBE_WAIT: Duration = Duration::from_millis(250);
 /// is sent again with the same message id, and RabbitMQ drops no duplicates. An abandoned event
 /// counts towards `in_flight` until it is answered or the connection ends.
 pub struct RabbitMq {
-    config: RabbitMqConfig,
-    login: Reloading<Login>,
+    pub(crate) config: RabbitMqConfig,
+    pub(crate) login: Reloading<Login>,
     /// The template of the exchange's name, or `None` for the default exchange.
     exchange: Option<Template>,
     routing_key: Template,
-    topology: Topology,
+    pub(crate) topology: Topology,
     pub(crate) composer: Composer,
     pub(crate) attribute_prefix: &'static str,
-    connection: SharedConnection<Connection>,
+    pub(crate) connection: SharedConnection<Connection>,
     /// The index of the server at which the next attempt to connect starts.
-    next_server: AtomicUsize,
+    pub(crate) next_server: AtomicUsize,
     batching: Mutex<Batching>,
-    channel_limit: Mutex<ChannelLimit>,
+    pub(crate) channel_limit: Mutex<ChannelLimit>,
     discards: Discards,
 }
 
@@ -125,82 +122,6 @@ impl RabbitMq {
             channel_limit: Mutex::default(),
             discards: Discards::default(),
         })
-    }
-
-    /// Returns the connection, and opens a new one if it is not up.
-    async fn ensure_connection(&self) -> Result<Arc<Connection>> {
-        self.connection.get(|| self.open_connection()).await
-    }
-
-    /// Returns a connection for events. Fails while the queue is unsafe. A missing queue has no
-    /// verdict, so each call looks again.
-    async fn ensure_safe_connection(&self) -> Result<Arc<Connection>> {
-        let connection = self.ensure_connection().await?;
-        // Calls take turns, because each look needs a channel, and the broker may limit those.
-        let mut verdict = connection.verdict.lock().await;
-        if verdict.is_none() {
-            // Without the cut, each waiting call would wait out its own timeout on a silent broker.
-            *verdict = self.prepare_queue(&connection).await.inspect_err(|_| connection.cut())?;
-        }
-        if let Some(Err(refusal)) = &*verdict {
-            // The next connection looks again, and declares the queue if it was deleted meanwhile.
-            connection.close(self.config.timeout).await;
-            return Err(refusal.clone());
-        }
-        drop(verdict);
-        Ok(connection)
-    }
-
-    /// Creates what `declare` asks for, and returns the verdict on the queue, if that exists.
-    async fn prepare_queue(&self, connection: &Connection) -> Result<Option<Result<()>>> {
-        if self.topology.declare {
-            self.finish_in_time(connection, self.topology.ensure(connection)).await?;
-        }
-        let risks = self.examine_queue(connection).await?;
-        Ok(risks.map(|risks| refuse_unsafe(risks, &self.config.accept).map(drop)))
-    }
-
-    async fn open_connection(&self) -> Result<Connection> {
-        let login = self.login.get();
-        let channels = lock(&self.channel_limit).update(self.config.in_flight);
-        let open = |address| {
-            Connection::open(address, &login, self.config.in_flight, channels)
-                .with_subscriber(Dispatch::none())
-        };
-        let connection =
-            try_each_server(&login, &self.next_server, self.config.connect_timeout, open).await?;
-        lock(&self.channel_limit).watch(connection.close_reason.clone());
-        Ok(connection)
-    }
-
-    async fn examine_queue(&self, connection: &Connection) -> Result<Option<Vec<Notice>>> {
-        self.finish_in_time(connection, self.topology.examine_queue(connection)).await
-    }
-
-    /// Returns the findings about the exchange and the queue, and the error if one is missing.
-    async fn inspect(&self) -> Result<(Vec<Notice>, Option<Error>)> {
-        let connection = self.ensure_connection().await?;
-        let ensuring = self.topology.ensure(&connection);
-        let (mut notices, missing) = match self.finish_in_time(&connection, ensuring).await {
-            Err(error) if error.code() == Some(codes::SINK_DESTINATION) => (vec![], Some(error)),
-            ensured => (ensured?, None),
-        };
-        notices.extend(self.examine_queue(&connection).await?.unwrap_or_default());
-        if self.topology.declare && missing.is_none() {
-            self.finish_in_time(&connection, self.topology.compare_types(&connection)).await?;
-        }
-        Ok((notices, missing))
-    }
-
-    /// Runs a check or declaration of the exchange and the queue within the sink's `timeout`.
-    async fn finish_in_time<T>(
-        &self,
-        connection: &Connection,
-        work: impl Future<Output = Result<T>>,
-    ) -> Result<T> {
-        let late = |_| Err(Error::transient("timed out checking the exchange and the queue"));
-        let result = timeout(self.config.timeout, work).await.unwrap_or_else(late);
-        result.map_err(|error| connection.explain(error))
     }
 
     /// Sends one event of each key. `first` says that they are the call's first events.
