@@ -3,11 +3,14 @@
 //! Invariant: a confirmed event stays in its queue until a receiver settles it, unless the user
 //! has accepted the risk.
 
+use std::time::Duration;
+
 use lapin::options::{BasicGetOptions, BasicNackOptions, QueueDeclareOptions};
 use lapin::types::FieldTable;
 use postrider_core::codes::SINK_DESTINATION;
 use postrider_core::{ErrorKind, Notice, Secret, Sink};
 use postrider_servers::fixtures::rabbitmq::{AMQPValue, to_value};
+use postrider_servers::proxy::{Direction, Proxy};
 use postrider_servers::wait::{DEADLINE, Wait};
 use postrider_sink_rabbitmq::codes::{
     RABBITMQ_DELIVERY_LIMIT, RABBITMQ_LENGTH_LIMIT, RABBITMQ_TEMPORARY_QUEUE,
@@ -125,6 +128,23 @@ async fn a_temporary_queue_that_appears_after_the_connect_gets_no_event() {
         assert_eq!(broker.client.delete_queue(&broker.queue).await.expect("deleted"), 0);
     }
     broker.client.declare_queue(&broker.queue, &[]).await.expect("declared");
+    confirm(&sink, &event).await;
+    assert_eq!(broker.read_ids().await, [event.event.id()]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_broker_that_goes_silent_during_the_look_at_the_queue_is_left() {
+    let (broker, config) = prepare_missing_queue().await;
+    let proxy = Proxy::start(broker.address().parse().expect("an address")).expect("a proxy");
+    let servers = vec![Secret::new(format!("amqp://127.0.0.1:{}", proxy.port()))];
+    let sink = sink(&config.servers(servers).timeout(Duration::from_secs(2)));
+    let event = one("a", 1);
+    fail(&sink, &event).await;
+    broker.client.declare_queue(&broker.queue, &[]).await.expect("declared");
+    // On the old connection nothing ever comes back.
+    proxy.lose_all(Direction::ToClient);
+    let error = fail(&sink, &event).await;
+    assert!(error.chain().contains("timed out checking"), "{}", error.chain());
     confirm(&sink, &event).await;
     assert_eq!(broker.read_ids().await, [event.event.id()]);
 }
