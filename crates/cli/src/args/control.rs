@@ -48,7 +48,9 @@ Examples:
     /// Skip one event that blocks its key; the event is kept as a skipped dead letter
     #[command(after_help = "\
 postrider status prints this command for an event that keeps failing.
-postrider dead-letters requeue --id N undoes a skip.
+It waits up to five seconds for a relay. A skip that is not done by then stays in force.
+The exit code is 2 if there is no such event, or the sink has passed it already.
+postrider dead-letters requeue --id N undoes a skip that is done.
 
 Example:
   postrider skip --partition 3/8 --position 01JFX6V3B00000000000000000 --reason 'ticket 4711'")]
@@ -62,6 +64,9 @@ Example:
         /// The event's position
         #[arg(long)]
         position: Position,
+        /// End a skip that still waits for a relay
+        #[arg(long)]
+        withdraw: bool,
         /// The reason to record in the history and in the dead letter
         #[arg(long, value_name = "TEXT")]
         reason: String,

@@ -190,14 +190,13 @@ fn run_remove(global: &GlobalArgs, args: &RemoveConsumerArgs, output: Output) ->
 /// Removes the consumer. The outcome's count is 0 if the database has no such consumer.
 async fn remove(config: &Config, name: &ConsumerName, mode: Mode) -> Result<Outcome> {
     let opened = open(config).await?;
-    let checkpoints = &opened.store.checkpoints;
     let is_found = match mode {
         Mode::DryRun => {
             let rows = read_rows(&opened).await.source_context("read checkpoints")?;
             rows.iter().any(|row| row.consumer == *name)
         }
         Mode::Apply => {
-            checkpoints.remove_consumer(name).await.source_context("remove the consumer")?
+            Operator::from_local_user(&opened, config, None).remove_consumer(name).await?
         }
     };
     let mut document = json!({ "removed": is_found.then_some(name.as_str()) });
@@ -205,9 +204,6 @@ async fn remove(config: &Config, name: &ConsumerName, mode: Mode) -> Result<Outc
     if mode == Mode::DryRun {
         document["dryRun"] = true.into();
         summary = format!("would remove consumer {name} with its checkpoints and dead letters");
-    } else if is_found {
-        let operator = Operator::from_local_user(&opened, config, None);
-        operator.record_done("remove", format!("consumer {name}")).await;
     }
     Ok(Outcome { count: u64::from(is_found), summary, document, ..Outcome::default() })
 }

@@ -85,11 +85,19 @@ pub(super) fn run(
                 drain(&operator, relay, wait.timeout, output).await
             })
         }
-        ControlCommand::Skip { sink, partition, position, reason } => {
+        ControlCommand::Skip { sink, partition, position, withdraw, reason } => {
             run_on_one(deployment, async |opened, config| {
                 let operator = Operator::from_local_user(opened, config, Some(&reason));
-                let skip = operator.skip(sink.as_ref(), &partition, &position).await?;
-                print_controls("skipping", &[skip], output)
+                let skip = operator.select_skip(sink.as_ref(), partition, position).await?;
+                let control = skip.to_control();
+                if withdraw {
+                    operator.withdraw_skip(&skip).await?;
+                    return print_controls("withdrawn", &[control], output);
+                }
+                let result = operator.skip(&skip).await?;
+                let document = json!({ "skipping": [control], "result": result.as_str() });
+                let text = escape(&result.describe(&control)).to_string();
+                Ok(output.print_result(&document, &text)?)
             })
         }
         ControlCommand::Partitions(command) => run_on_one(deployment, async |opened, config| {

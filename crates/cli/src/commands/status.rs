@@ -16,10 +16,10 @@ use postrider_core::{ConsumerName, ConsumerProgress, GroupName, PartitionId};
 use postrider_host::config::{Config, Deployment, Requirement};
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::health::{describe_discards, describe_fresh_conflict, read_warnings};
-use postrider_host::open;
 use postrider_host::partitions::list_open;
 use postrider_host::progress::{Progress, describe_idle_filters};
 use postrider_host::serve::ReaderConfig;
+use postrider_host::{open, skip};
 use serde_json::{Value as Json, json};
 use tokio::time::{Instant, sleep};
 
@@ -86,6 +86,8 @@ async fn read_status(
     advice.weaker.extend(snapshot.progress.describe_foreign_readers(config));
     advice.weaker.extend(describe_discards(&opened, &snapshot.progress.group).await);
     advice.weaker.extend(describe_fresh_conflict(&opened, &snapshot.progress).await);
+    let (controls, selection) = (&snapshot.progress.controls, config.format_selection());
+    advice.weaker.extend(skip::describe_waiting(&opened, controls, &selection).await?);
     advice.attention = [warnings, advice.attention].concat();
     Ok((opened, snapshot, advice))
 }

@@ -1,10 +1,12 @@
-//! Pause, resume, skip, drain, move, raise, reload and the history, with running relays.
+//! Pause, resume, drain, move, raise, reload and the history, with running relays.
+
+mod skips;
 
 use postrider_servers::postgres::{Database, Options, Version, shared};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::harness::{Home, Receiver, RunningProcess, eventually, parse_address, send_http_with};
+use crate::harness::{Home, RunningProcess, eventually, parse_address, send_http_with};
 
 const SQLITE: &str = "[source]\nkind = \"sqlite\"\nurl = \"app.db\"\npartitions = 2\n";
 const QUIET: &str = "[admin]\nlisten = \"off\"\n";
@@ -161,36 +163,6 @@ fn unknown_names_are_refused_with_the_known_ones() {
         let shown = home.postrider(&[command]).expect(0).out;
         assert!(shown.contains("break") && !shown.contains('\u{1b}'), "{shown}");
     }
-}
-
-#[test]
-fn a_position_is_skipped_before_and_after_it_is_parked() {
-    let receiver = Receiver::start();
-    receiver.refuse_bodies_with(Some("Refused"));
-    let sink = format!(
-        "[[sink]]\nkind = \"webhook\"\nurl = \"http://{}/\"\nallow_private = true\nunsigned = true\n",
-        receiver.address
-    );
-    let home = configure(&[SQLITE, &sink, QUIET]);
-    home.append(&[("k", "Unwanted"), ("k", "Refused"), ("k", "Last")]);
-    let events = home.postrider(&["tail", "--from=oldest", "--no-follow", "--json"]).json_lines();
-    let skip = |event: &Value| {
-        let [partition, position] = ["partition", "position"].map(|name| event[name].as_str());
-        let (partition, position) = partition.zip(position).expect("a place");
-        let args = ["skip", "--partition", partition, "--position", position, "--reason", "ticket"];
-        home.postrider(&args).expect(0);
-    };
-    skip(&events[0]);
-    let (relay, _) = start(&home);
-    let list = |state| home.postrider(&["dead-letters", "list", "--json", "--state", state]);
-    eventually("one is parked", || list("parked").json_lines().pop());
-    skip(&events[1]);
-    let last = eventually("the key goes on", || receiver.accepted().pop());
-    stop(relay);
-    assert!(last.body.contains("Last") && receiver.accepted().len() == 1);
-    let skipped = list("skipped").json_lines();
-    assert_eq!(skipped.len(), 2);
-    assert!(skipped[0]["reason"].as_str().is_some_and(|reason| reason.contains("(ticket)")));
 }
 
 #[test]

@@ -8,7 +8,6 @@ use axum::http::StatusCode;
 use maud::{Markup, html};
 use postrider_core::{ConsumerName, Control, PartitionId, RelayId, pluralise};
 use postrider_host::control::Scope;
-use postrider_host::error::SourceContext;
 
 use crate::call::{Call, refuse};
 use crate::html::{render_code, render_field, render_text};
@@ -25,6 +24,8 @@ const POSITION: Param = Param::new(
 );
 const ALL_PAUSES: Param =
     Param::new("all", "", Input::Switch, "Also ends the pauses of single partitions and keys.");
+const WITHDRAW: Param =
+    Param::new("withdraw", "", Input::Switch, "Ends a skip that still waits for a relay.");
 const CONSUMER: Param = Param::new("consumer", "Consumer", Input::Text, "");
 
 const PAUSE: Change = Change {
@@ -57,7 +58,13 @@ pub(crate) const CHANGES: &[Change] = &[
         title: "Skip an event",
         doc: "The sink does not get this event. It is kept as a skipped dead letter, which you can \
               requeue later.",
-        params: &[SINK.required(), PARTITION.required(), POSITION.required(), REASON.required()],
+        params: &[
+            SINK.required(),
+            PARTITION.required(),
+            POSITION.required(),
+            WITHDRAW,
+            REASON.required(),
+        ],
         run: |call| Box::pin(skip(call)),
         ..PAUSE
     },
@@ -221,8 +228,16 @@ async fn skip(call: &Call) -> Result<Outcome> {
     let sink = call.params.require("sink")?;
     let partition = call.params.require("partition")?;
     let position = call.params.require("position")?;
-    let skip = call.build_operator()?.skip(Some(&sink), &partition, &position).await?;
-    Ok(report(format!("Skipping: {skip}."), None))
+    let operator = call.build_operator()?;
+    let skip = operator.select_skip(Some(&sink), partition, position).await?;
+    let control = skip.to_control();
+    if call.params.is_on("withdraw") {
+        operator.withdraw_skip(&skip).await?;
+        return Ok(report(format!("The skip is withdrawn: {control}."), None));
+    }
+    let mut message = operator.skip(&skip).await?.describe(&control) + ".";
+    message[..1].make_ascii_uppercase();
+    Ok(report(message, None))
 }
 
 async fn drain(call: &Call) -> Result<Outcome> {
@@ -275,10 +290,8 @@ async fn remove_consumer(call: &Call) -> Result<Outcome> {
             format!("{name} is a sink of this relay; remove it from the configuration file first");
         return refuse(StatusCode::CONFLICT, text);
     }
-    let removed = call.store()?.checkpoints.remove_consumer(&name).await;
-    if !removed.source_context("remove the consumer")? {
+    if !call.build_operator()?.remove_consumer(&name).await? {
         return refuse(StatusCode::NOT_FOUND, format!("there is no consumer {name}"));
     }
-    call.build_operator()?.record_done("remove", format!("consumer {name}")).await;
     Ok(report(format!("Consumer {name} is removed."), None))
 }

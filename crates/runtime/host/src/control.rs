@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use postrider_adapter::OpenSource;
 use postrider_core::{
     Action, ActiveControl, ConsumerName, Control, DeadLetterFilter, DeadLetterState, Key, Notice,
-    PartitionId, Position, RelayId, codes, pluralise,
+    PartitionId, RelayId, codes, pluralise,
 };
 use serde_json::Value as Json;
 
@@ -18,9 +18,6 @@ use crate::reason::quote_word;
 use crate::rename::is_rename_guard;
 pub use crate::unreadable::Unreadable;
 
-/// The maximum number of skip controls that are stored for relays to obey when they reach the
-/// event. One more skip replaces the oldest.
-const MAX_SKIPS: usize = 20;
 /// The most parked dead letters of one key that a resume reads. A pause parks one for each sink.
 const MAX_PARKED_OF_KEY: usize = 1_000;
 
@@ -191,41 +188,15 @@ impl<'a> Operator<'a> {
         Ok(ended)
     }
 
-    /// Makes the event at a position a skipped dead letter, now or when a relay reaches it.
-    pub async fn skip(
-        &self,
-        sink: Option<&ConsumerName>,
-        partition: &PartitionId,
-        position: &Position,
-    ) -> Result<Control> {
-        let [sink] = &self.select_sinks(sink).await?[..] else {
-            return refuse("there are several sinks; choose one with --sink");
-        };
-        if self.reason.trim().is_empty() {
-            return refuse("a skip needs a reason");
+    /// Deletes a consumer's checkpoints, dead letters and skips. Returns whether it existed.
+    pub async fn remove_consumer(&self, name: &ConsumerName) -> Result<bool> {
+        let removed = self.opened.store.checkpoints.remove_consumer(name).await;
+        let is_found = removed.source_context("remove the consumer")?;
+        if is_found {
+            let is_own = |one: &Control| matches!(one, Control::Skip { sink, .. } if sink == name);
+            self.record_or_log("remove", format!("consumer {name}"), Json::Null, &is_own).await;
         }
-        let letters = &self.opened.store.dead_letters;
-        let letter =
-            letters.at(sink, partition, position).await.source_context("read dead letters")?;
-        if letter.is_none() {
-            self.check_partition(Some(sink), partition).await?;
-        }
-        let sink = sink.clone();
-        let partition = partition.clone();
-        let position = position.clone();
-        let skip = Control::Skip { sink, partition, position };
-        let mut old = self.list_controls().await?;
-        old.retain(|active| matches!(active.control, Control::Skip { .. }));
-        old.truncate(old.len().saturating_sub(MAX_SKIPS - 1));
-        // An equal skip is removed and set again. It then has a new number, which a relay treats as
-        // a new request.
-        let is_old = |one: &Control| *one == skip || old.iter().any(|old| old.control == *one);
-        self.change("skip", skip.to_string(), &is_old, std::slice::from_ref(&skip)).await?;
-        if let Some(letter) = letter {
-            let filter = DeadLetterFilter { ids: vec![letter.id], ..DeadLetterFilter::default() };
-            letters.skip(&filter).await.source_context("skip the dead letter")?;
-        }
-        Ok(skip)
+        Ok(is_found)
     }
 
     /// Makes a relay hand over its partitions. Returns the number of live relays that are not
@@ -346,13 +317,20 @@ impl<'a> Operator<'a> {
     /// Records an action that is done already. A failure to record cannot undo the action, so the
     /// failure is only logged.
     pub async fn record_done(&self, verb: &str, detail: String) {
-        self.record_or_log(verb, detail, Json::Null).await;
+        self.record_or_log(verb, detail, Json::Null, &|_| false).await;
     }
 
-    /// Writes an entry with facts that other relays read. A failure is only logged.
-    pub(crate) async fn record_or_log(&self, verb: &str, detail: String, facts: Json) {
+    /// Writes an entry with facts that other relays read, and ends the controls that `remove`
+    /// selects. A failure is only logged.
+    pub(crate) async fn record_or_log(
+        &self,
+        verb: &str,
+        detail: String,
+        facts: Json,
+        remove: &(dyn Fn(&Control) -> bool + Sync),
+    ) {
         let (history, action) = (&self.opened.store.history, self.describe_action(verb, detail));
-        if let Err(error) = history.record(action, facts, &|_| false, &[]).await {
+        if let Err(error) = history.record(action, facts, remove, &[]).await {
             tracing::warn!(
                 event = "history_write_failed",
                 verb,
@@ -389,7 +367,11 @@ impl<'a> Operator<'a> {
         self.change(verb, detail, &|_| false, &[]).await
     }
 
-    async fn remove(&self, verb: &str, select: &(dyn Fn(&Control) -> bool + Sync)) -> Result<bool> {
+    pub(crate) async fn remove(
+        &self,
+        verb: &str,
+        select: &(dyn Fn(&Control) -> bool + Sync),
+    ) -> Result<bool> {
         let controls = self.list_controls().await?;
         let Some(found) = controls.iter().find(|active| select(&active.control)) else {
             return Ok(false);
@@ -397,15 +379,19 @@ impl<'a> Operator<'a> {
         self.change(verb, found.control.to_string(), select, &[]).await.map(|_| true)
     }
 
-    async fn change(
+    pub(crate) async fn change(
         &self,
         verb: &str,
         detail: String,
         remove: &(dyn Fn(&Control) -> bool + Sync),
         add: &[Control],
     ) -> Result<u64> {
+        // Skips that are done make room for new controls.
+        let old = if add.is_empty() { Vec::new() } else { self.list_controls().await? };
+        let spent = crate::skip::list_spent(self.opened, &old).await;
+        let remove = |control: &Control| remove(control) || spent.contains(control);
         let action = self.describe_action(verb, detail);
-        let recorded = self.opened.store.history.record(action, Json::Null, remove, add).await;
+        let recorded = self.opened.store.history.record(action, Json::Null, &remove, add).await;
         recorded.source_context("write the history")
     }
 
@@ -416,7 +402,10 @@ impl<'a> Operator<'a> {
 
     /// Returns the named sink, or all sinks. If the configuration has no sinks, the consumers that
     /// have a checkpoint count as sinks.
-    async fn select_sinks(&self, named: Option<&ConsumerName>) -> Result<Vec<ConsumerName>> {
+    pub(crate) async fn select_sinks(
+        &self,
+        named: Option<&ConsumerName>,
+    ) -> Result<Vec<ConsumerName>> {
         let mut all: Vec<_> = self.config.sinks.iter().map(|s| s.options.name.clone()).collect();
         if all.is_empty() {
             let progress = self.opened.store.checkpoints.progress().await;
@@ -436,7 +425,11 @@ impl<'a> Operator<'a> {
         }
     }
 
-    async fn check_partition(&self, sink: Option<&ConsumerName>, id: &PartitionId) -> Result<()> {
+    pub(crate) async fn check_partition(
+        &self,
+        sink: Option<&ConsumerName>,
+        id: &PartitionId,
+    ) -> Result<()> {
         let mut all = Vec::new();
         for sink in self.select_sinks(sink).await? {
             let listed = self.opened.source.partitions(&sink).await;
@@ -515,7 +508,7 @@ fn describe_dead_letters(count: u64, filter: &DeadLetterFilter) -> String {
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
-fn refuse<T>(text: impl Into<String>) -> Result<T> {
+pub(crate) fn refuse<T>(text: impl Into<String>) -> Result<T> {
     Err(Usage(text.into()).into())
 }
 

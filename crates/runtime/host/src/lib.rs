@@ -31,6 +31,7 @@ mod route;
 mod running;
 pub mod serve;
 pub mod setups;
+pub mod skip;
 pub mod stand_in;
 mod start;
 pub mod tls;

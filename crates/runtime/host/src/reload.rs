@@ -218,7 +218,7 @@ impl Reloader {
 
 async fn record(relay: &RunningRelay, config: &Config, verb: &str, detail: String, reason: String) {
     let operator = Operator { opened: &relay.opened, config, actor: relay.id.to_string(), reason };
-    let record = operator.record_or_log(verb, detail, format_facts(config));
+    let record = operator.record_or_log(verb, detail, format_facts(config), &|_| false);
     // A timeout is ignored, because the relay itself reports a database that does not answer.
     let _ = tokio::time::timeout(RECORD_TIMEOUT, record).await;
 }
