@@ -264,6 +264,7 @@ async fn settle(
         SettleAction::Skip => ("skipped", "is parked or requeued"),
         SettleAction::Drop => ("dropped", "exists"),
     };
+    let pauses = operator.describe_holding_pauses(verb, filter).await?;
     let (count, mut summary, document) = match mode {
         Mode::DryRun => {
             let count = operator.plan_settle(verb, filter).await?;
@@ -288,8 +289,9 @@ async fn settle(
     });
     // If `--id` was given and nothing changed, the user has made a mistake, so the command fails.
     let has_failed = !filter.ids.is_empty() && count == 0;
-    let warnings =
+    let mut warnings =
         Vec::from_iter(warning.into_iter().chain(unreadable.explain(&config.format_selection())));
+    warnings.extend(pauses.iter().map(ToString::to_string));
     Ok(Outcome { count, has_failed, summary, warnings, document, rows: Vec::new() })
 }
 

@@ -47,6 +47,10 @@ pub(super) fn run(
     action.run(deployment, output, async |config: &Config, turn: Turn| {
         let opened = open(config).await?;
         let operator = Operator::from_local_user(&opened, config, args.why.reason.as_deref());
+        // One of several databases may lack the sink.
+        if verb != Verb::Pause && turn.is_alone {
+            operator.check_resume(&args.scope.clone().into()).await?;
+        }
         let spared = match verb {
             Verb::Resume => operator.count_spared(&args.scope.clone().into()).await?,
             Verb::Pause | Verb::ResumeAll => 0,

@@ -91,6 +91,9 @@ fn pause_and_resume(source: &str, append: impl Fn(&Home, &str, &str)) {
         letters.contains("the key was paused by ").then_some(())
     });
     stop(relay);
+    let requeue = |key| home.postrider(&["dead-letters", "requeue", "--key", key, "--dry-run"]);
+    requeue("k").expect(0).expect_stderr(&["requeued events wait", "resume --sink b --key k"]);
+    assert!(!requeue("other").expect(0).err.contains("wait"));
     // No relay sees this pause end.
     home.postrider(&["resume", "--key", "k"]).expect(0);
     let (relay, _) = start(&home);
@@ -153,6 +156,9 @@ fn unknown_names_are_refused_with_the_known_ones() {
     let refuse = |args: &[&str], text| drop(home.postrider(args).expect(2).expect_stderr(&[text]));
     refuse(&["pause", "--sink", "b"], "there is no sink \"b\"; known: a");
     refuse(&["pause", "--partition", "3"], "there is no partition \"3\"; known: 0/2, 1/2");
+    refuse(&["resume", "--sink", "b"], "there is no sink \"b\"; known: a");
+    refuse(&["resume", "--partition", "3"], "there is no partition \"3\"");
+    home.postrider(&["resume", "--sink", "a"]).expect(0);
     refuse(&["drain", "nobody"], "there is no running relay \"nobody\"; known: none");
     refuse(&["partitions", "raise", "4"], "add --yes");
     home.postrider(&["reload"]).expect(1).expect_stderr(&["no relay of group"]);
@@ -185,6 +191,8 @@ fn relays_are_drained_and_partitions_are_moved_and_raised() {
     });
     home.postrider(&["drain", &first_name]).expect(0);
     assert!(!list_holders().contains(&first_name));
+    let moved = home.postrider(&["partitions", "move", "0/2", "--to", &first_name]);
+    moved.expect(2).expect_stderr(&["is drained"]);
     wait_for_holders([&second_name, &second_name]);
     assert!(home.postrider(&["status"]).out.contains(&format!("{first_name} was drained by")));
     home.postrider(&["resume", "--relay", &first_name]).expect(0);

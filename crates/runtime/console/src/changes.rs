@@ -209,6 +209,7 @@ async fn pause(call: &Call) -> Result<Outcome> {
 async fn resume(call: &Call) -> Result<Outcome> {
     let operator = call.build_operator()?;
     let scope = read_scope(call)?;
+    operator.check_resume(&scope).await?;
     let (spared, ended) = if call.params.is_on("all") {
         (0, operator.resume_all(&scope).await?)
     } else {

@@ -141,6 +141,15 @@ impl<'a> Operator<'a> {
         Ok(controls.filter(|control| scope.contains(control)).collect())
     }
 
+    /// Refuses a resume of a sink or partition that neither exists nor has a pause.
+    pub async fn check_resume(&self, scope: &Scope) -> Result<()> {
+        let is_named = scope.sink.is_some() || scope.partition.is_some();
+        if is_named && self.plan_resume_all(scope).await?.is_empty() {
+            self.plan_pause(scope).await?;
+        }
+        Ok(())
+    }
+
     /// Counts the pauses that only [`resume_all`](Self::resume_all) would remove.
     pub async fn count_spared(&self, scope: &Scope) -> Result<u64> {
         let all = self.plan_resume_all(scope).await?;
@@ -224,6 +233,14 @@ impl<'a> Operator<'a> {
     pub async fn pin(&self, partition: &PartitionId, relay: &RelayId) -> Result<()> {
         self.check_partition(None, partition).await?;
         let live = self.check_relay(relay).await?;
+        let drain = self.build_drain(relay);
+        if self.list_controls().await?.iter().any(|active| active.control == drain) {
+            let selection = self.config.format_selection();
+            return refuse(format!(
+                "relay {relay} is drained, so it takes no partition; first run postrider resume \
+                 --relay {relay}{selection}"
+            ));
+        }
         let pin = Control::Pin {
             group: self.config.group.clone(),
             partition: partition.clone(),
@@ -297,6 +314,40 @@ impl<'a> Operator<'a> {
             }
         }
         Ok(count.saturating_sub(self.find_unreadable(settle, filter).await?.count))
+    }
+
+    /// Describes the pauses that will still hold dead letters after [`settle`](Self::settle) has
+    /// requeued them. Call it before that.
+    pub async fn describe_holding_pauses(
+        &self,
+        settle: SettleAction,
+        filter: &DeadLetterFilter,
+    ) -> Result<Vec<Notice>> {
+        if settle != SettleAction::Requeue {
+            return Ok(Vec::new());
+        }
+        let (letters, filter) = (&self.opened.store.dead_letters, settle.narrow(filter));
+        let mut notices = Vec::new();
+        for active in self.list_controls().await? {
+            let Some((sink, partition, key)) = split_pause(&active.control) else { continue };
+            let scope = Scope {
+                sink: filter.consumer.clone(),
+                partition: None,
+                key: key.and(filter.key.clone()),
+            };
+            let key = key.or(filter.key.as_ref()).cloned();
+            let held = DeadLetterFilter { consumer: Some(sink.clone()), key, ..filter.clone() };
+            if scope.contains(&active.control)
+                && letters.count(&held).await.source_context("count dead letters")? > 0
+            {
+                let pause = describe_pause(&active, &self.config.format_selection());
+                // Dead letters cannot be counted by partition.
+                let verb = if partition.is_some() { "may wait" } else { "wait" };
+                let prefix = format!("requeued events {verb}, because ");
+                notices.extend(pause.map(|it| it.prefixed(&prefix)));
+            }
+        }
+        Ok(notices)
     }
 
     /// Finds the dead letters that [`settle`](Self::settle) leaves as they are, because they are

@@ -120,6 +120,9 @@ async fn settle(call: &Call, verb: SettleAction) -> Result<Outcome> {
     if is_narrowed && count_dead_letters(call, &in_state(Skipped)).await? > 0 {
         left += " Skipped events are left out, because they would arrive out of order.";
     }
+    if !call.build_operator()?.describe_holding_pauses(verb, filter).await?.is_empty() {
+        left += " The events of a paused sink, partition or key wait until you resume it.";
+    }
     if call.params.is_on("dryRun") {
         let message = format!("{letters} will be {done}.{}{left}", name_keys(call, filter).await?);
         return Ok(Outcome { message, count, undo: None });
