@@ -15,7 +15,7 @@ use crate::config::Config;
 use crate::error::{SourceContext, Usage};
 use crate::history_format::format_tables_suffix;
 use crate::reason::quote_word;
-use crate::rename::is_rename_guard;
+use crate::rename::{is_rename_begun, is_rename_guard};
 pub use crate::unreadable::Unreadable;
 
 /// The most parked dead letters of one key that a resume reads. A pause parks one for each sink.
@@ -136,7 +136,7 @@ impl<'a> Operator<'a> {
     pub async fn plan_resume_all(&self, scope: &Scope) -> Result<Vec<Control>> {
         let mut controls = self.list_controls().await?;
         // Under its former name, a renamed sink would send all events again.
-        controls.retain(|active| scope.sink.is_some() || !is_rename_guard(active));
+        controls.retain(|it| scope.sink.is_some() || !(is_rename_guard(it) || is_rename_begun(it)));
         let controls = controls.into_iter().map(|active| active.control);
         Ok(controls.filter(|control| scope.contains(control)).collect())
     }
@@ -514,6 +514,8 @@ pub fn describe_pause(active: &ActiveControl, selection: &str) -> Option<Notice>
             "give it its new name in the file; for a new sink of this name, postrider resume \
              --sink NAME{selection} ends the pause"
         )
+    } else if is_rename_begun(active) {
+        "if the rename was interrupted, run the same postrider consumers rename again".to_owned()
     } else {
         let parts = [
             ("sink", Some(sink.as_str())),

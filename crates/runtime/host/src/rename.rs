@@ -1,7 +1,8 @@
 //! Gives a sink's checkpoints, dead letters and pauses to a new name.
 //!
 //! Invariant: the former name is paused before anything moves, and stays paused. So a relay that
-//! still has the old file, of any release, sends nothing again. Every step can be repeated.
+//! still has the old file, of any release, sends nothing again. The pause says "renamed", and a
+//! guard on the new name ends, only after the checkpoints have moved. Every step can be repeated.
 
 use std::collections::BTreeMap;
 
@@ -16,6 +17,8 @@ use crate::health::list_running;
 
 /// Begins the reason of the pause on a former name. It is a stored format.
 const GUARD_REASON: &str = "renamed to ";
+/// Begins the reason of the pause during a rename. It is a stored format.
+const BEGUN_REASON: &str = "being renamed to ";
 const VERB: &str = "rename";
 /// Why a source of table changes renames nothing.
 pub(crate) const SLOT_HAS_NAME: &str =
@@ -25,6 +28,12 @@ pub(crate) const SLOT_HAS_NAME: &str =
 pub(crate) fn is_rename_guard(active: &ActiveControl) -> bool {
     matches!(active.control, Control::Pause { partition: None, .. })
         && active.reason.starts_with(GUARD_REASON)
+}
+
+/// Returns whether a control is the pause of a rename that has not finished.
+pub(crate) fn is_rename_begun(active: &ActiveControl) -> bool {
+    matches!(active.control, Control::Pause { partition: None, .. })
+        && active.reason.starts_with(BEGUN_REASON)
 }
 
 /// Returns whether a control only guards a former name that the configuration no longer has.
@@ -105,7 +114,11 @@ impl Rename<'_> {
                 new.as_str()
             )));
         }
-        Ok(!own.is_empty())
+        // An interrupted rename may have moved the checkpoints already.
+        let is_own = |it: &ActiveControl| {
+            find_sink(&it.control) == Some(old) && it.reason == format!("{BEGUN_REASON}{new}")
+        };
+        Ok(!own.is_empty() || operator.list_controls().await?.iter().any(is_own))
     }
 
     /// Renames the consumer. While relays run, it first waits until all have stopped the sink.
@@ -115,7 +128,12 @@ impl Rename<'_> {
     pub async fn apply(&self, operator: &Operator<'_>) -> Result<()> {
         let Self { old, new } = *self;
         let Operator { opened, config, .. } = *operator;
-        self.move_controls(operator).await?;
+        let pause = [Control::Pause { sink: old.clone(), partition: None }];
+        let controls = operator.list_controls().await?;
+        // An operator's own pause stays, so that the new name inherits it.
+        let is_begun = controls.iter().any(|it| it.control == pause[0] && is_rename_begun(it));
+        let is_replaced = |control: &Control| is_begun && *control == pause[0];
+        self.record(operator, None, format!("{BEGUN_REASON}{new}"), &is_replaced, &pause).await?;
         if !list_running(opened, &config.group).await.source_context("list the relays")?.is_empty()
         {
             // A relay reads the controls with each renewal of its leases, and one that cannot
@@ -123,41 +141,43 @@ impl Rename<'_> {
             let poll = opened.store.history.history_poll_interval();
             tokio::time::sleep(config.relay.lease_ttl + poll + config.relay.drain_timeout).await;
         }
-        opened.store.checkpoints.rename_consumer(old, new).await.source_context("rename")
+        let former_guard = self.copy_controls(operator).await?;
+        opened.store.checkpoints.rename_consumer(old, new).await.source_context("rename")?;
+        let is_old = |it: &Control| find_sink(it) == Some(old) || Some(it) == former_guard.as_ref();
+        self.record(operator, None, format!("{GUARD_REASON}{new}"), &is_old, &pause).await
     }
 
-    /// Copies the old name's controls with their authors, and then leaves only its guard.
-    async fn move_controls(&self, operator: &Operator<'_>) -> Result<()> {
+    /// Copies the old name's controls with their authors. Returns the guard of the new name, if the
+    /// sink has had that name before.
+    async fn copy_controls(&self, operator: &Operator<'_>) -> Result<Option<Control>> {
         let Self { old, new } = *self;
-        let history = &operator.opened.store.history;
-        let detail = format!("consumer {old} to {new}");
-        let controls = operator.list_controls().await?;
-        let is_of = |control: &Control, name| find_sink(control) == Some(name);
-        let guards = Vec::from_iter(controls.iter().filter(|active| is_rename_guard(active)));
-        // The new name may be one that the sink has had before.
-        let is_obsolete = |control: &Control| {
-            is_of(control, new) && guards.iter().any(|guard| guard.control == *control)
-        };
+        let is_of = |active: &ActiveControl, name| find_sink(&active.control) == Some(name);
         let mut copies = BTreeMap::<_, Vec<Control>>::new();
-        for active in controls.iter().filter(|it| is_of(&it.control, old) && !is_rename_guard(it)) {
-            let origin = (active.actor.clone(), active.reason.clone());
-            copies.entry(origin).or_default().push(replace_sink(active.control.clone(), new));
+        for active in operator.list_controls().await? {
+            if is_of(&active, old) && !is_rename_guard(&active) && !is_rename_begun(&active) {
+                let copy = replace_sink(active.control, new);
+                copies.entry((active.actor, active.reason)).or_default().push(copy);
+            }
         }
-        let copied = Vec::from_iter(copies.values().flatten().cloned());
         for ((actor, reason), controls) in copies {
-            let action = Action { actor, reason, ..operator.describe_action(VERB, detail.clone()) };
             let is_replaced = |control: &Control| controls.contains(control);
-            let recorded = history.record(action, Json::Null, &is_replaced, &controls).await;
-            recorded.source_context("write the history")?;
+            self.record(operator, Some(actor), reason, &is_replaced, &controls).await?;
         }
-        let reason = format!("{GUARD_REASON}{new}");
-        let action = Action { reason, ..operator.describe_action(VERB, detail) };
-        let guard = [Control::Pause { sink: old.clone(), partition: None }];
-        let is_old = |it: &Control| is_of(it, old) || (is_obsolete(it) && !copied.contains(it));
-        history
-            .record(action, Json::Null, &is_old, &guard)
-            .await
-            .map(drop)
-            .source_context("write the history")
+        let mut controls = operator.list_controls().await?.into_iter();
+        Ok(controls.find(|it| is_of(it, new) && is_rename_guard(it)).map(|it| it.control))
+    }
+
+    async fn record(
+        &self,
+        operator: &Operator<'_>,
+        actor: Option<String>,
+        reason: String,
+        remove: &(dyn Fn(&Control) -> bool + Sync),
+        add: &[Control],
+    ) -> Result<()> {
+        let own = operator.describe_action(VERB, format!("consumer {} to {}", self.old, self.new));
+        let action = Action { actor: actor.unwrap_or(own.actor), reason, ..own };
+        let recorded = operator.opened.store.history.record(action, Json::Null, remove, add).await;
+        recorded.map(drop).source_context("write the history")
     }
 }

@@ -222,6 +222,49 @@ fn a_sink_that_is_renamed_beside_its_relay_keeps_its_place_dead_letters_and_paus
     home.postrider(&["config", "plan", "--config", "old.toml"]).expect(8);
 }
 
+/// Starts a relay whose sink would miss the pending events if it began anew.
+fn start_from_now(home: &Home, receiver: &Receiver, relay: &str) -> RunningProcess {
+    home.write("postrider.toml", format_file(receiver, relay, &[("", "a", "from = 'now'")]));
+    home.postrider(&["run", "--once"]).expect(0);
+    let relay = start(home, "postrider.toml");
+    home.append(&[("k1", "Placed")]);
+    wait_for_accepted(receiver, 1);
+    relay
+}
+
+#[test]
+fn a_sink_that_is_renamed_and_renamed_back_gets_each_event_once() {
+    let (home, receiver) = (Home::with_outbox(), Receiver::start());
+    let relay = start_from_now(&home, &receiver, QUICK);
+    home.postrider(&["consumers", "rename", "webhook", "billing"]).expect(0);
+    home.append(&[("k1", "Paid"), ("k2", "Placed")]);
+    home.postrider(&["consumers", "rename", "billing", "webhook"]).expect(0);
+    wait_for_accepted(&receiver, 3);
+    stop(relay);
+    assert_eq!(receiver.accepted().len(), 3);
+}
+
+#[test]
+fn a_sink_that_is_renamed_by_an_interrupted_command_does_not_look_renamed() {
+    let (home, receiver) = (Home::with_outbox(), Receiver::start());
+    let relay = start_from_now(&home, &receiver, "");
+    let rename = home.start(&["consumers", "rename", "webhook", "billing"]);
+    relay.wait_for_line("control set");
+    rename.send_signal(rustix::process::Signal::INT);
+    assert_ne!(rename.wait_for_exit(), Some(0));
+    home.postrider(&["resume", "--all"]).expect(0);
+    home.append(&[("k1", "Paid")]);
+    let status = home.postrider(&["status", "--check"]).expect(1).out;
+    assert!(status.contains("consumers rename again"), "{status}");
+    stop(relay);
+    home.write("postrider.toml", format_file(&receiver, "", &[("billing", "a", "from = 'now'")]));
+    home.postrider(&["config", "plan"]).expect(8);
+    home.postrider(&["consumers", "rename", "webhook", "billing"]).expect(0);
+    home.postrider(&["config", "plan"]).expect(0);
+    home.postrider(&["run", "--once"]).expect(0);
+    assert_eq!(receiver.accepted().len(), 2);
+}
+
 /// Starts a relay for each file.
 fn start_both(home: &Home, files: [String; 2]) -> [RunningProcess; 2] {
     let names = ["postrider.toml", "second.toml"];

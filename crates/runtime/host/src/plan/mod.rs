@@ -16,7 +16,9 @@ use crate::config::{Config, SinkConfig, SinkMark};
 use crate::control::{describe_pause, split_pause};
 use crate::progress::{Total, describe_stray, sum_by_consumer};
 use crate::reason::quote_word;
-use crate::rename::{SLOT_HAS_NAME, follow_renames, is_half_renamed, is_rename_guard};
+use crate::rename::{
+    SLOT_HAS_NAME, follow_renames, is_half_renamed, is_rename_begun, is_rename_guard,
+};
 use crate::setups::Setups;
 use crate::start::log_notice;
 pub use count::Count;
@@ -174,7 +176,7 @@ impl Plan {
         for active in controls {
             if split_pause(&active.control).is_some_and(|(sink, ..)| config.has_consumer(sink)) {
                 let pause = describe_pause(active, &config.format_selection());
-                if is_rename_guard(active) {
+                if is_rename_guard(active) || is_rename_begun(active) {
                     self.warnings.extend(pause);
                 } else if adds_all {
                     self.advice.extend(pause);
