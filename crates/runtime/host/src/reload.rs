@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use postrider_adapter::{STORED_KEYS, Tables};
-use postrider_core::{ActiveControl, Control, GroupName};
+use postrider_core::{ActiveControl, Control, ErrorKind, GroupName};
 use postrider_relay::RelaySinks;
 use postrider_settings::Problems;
 use tokio::sync::{Notify, watch};
@@ -18,7 +18,7 @@ use crate::history_format::{
     RELOAD_FAILED, RELOADED_PARTLY, STARTED, format_detail, has_same_tables,
 };
 pub use crate::history_format::{RELOADED, RelaySetup, find_setup, format_request_reason};
-use crate::plan::Plan;
+use crate::plan::{Plan, find_bad_start};
 use crate::running::RunningRelay;
 use crate::setups::format_facts;
 use crate::start::{Observer, RouteOptions};
@@ -82,6 +82,7 @@ impl Reloader {
         // The readers of `[serve]` change only at a restart, so the new sinks' names are checked
         // against the running readers.
         Problems::check(&merged.file, merged.check_consumer_names())?;
+        self.check_starts(&merged).await?;
         let (sinks, mut changes) = self.select_sinks(&old, &merged, built);
         let plan = self.read_plan(&old, &merged).await;
         let opened = Arc::clone(&self.running.opened);
@@ -135,6 +136,16 @@ impl Reloader {
         let verb = if left_out.is_empty() { RELOADED } else { RELOADED_PARTLY };
         let notes = [vec![changes], left_out, warnings].concat();
         Ok((verb, format_detail(&self.config.borrow(), &notes)))
+    }
+
+    /// Refuses a new sink that could never start. If the database is down, the sink reports that
+    /// itself later.
+    async fn check_starts(&self, new: &Config) -> Result<()> {
+        let finding = find_bad_start(&self.running.opened, new);
+        match tokio::time::timeout(PLAN_TIMEOUT, finding).await {
+            Ok(Ok(Some(notice))) => Err(notice.to_error(ErrorKind::Permanent).into()),
+            _ => Ok(()),
+        }
     }
 
     /// Finds out what the new sinks will do. A reload must work while the database is down, so it

@@ -265,6 +265,27 @@ fn a_sink_that_is_renamed_by_an_interrupted_command_does_not_look_renamed() {
     assert_eq!(receiver.accepted().len(), 2);
 }
 
+#[test]
+fn a_plan_and_a_reload_refuse_a_start_before_the_kept_events_only_for_a_new_sink() {
+    let (home, receiver) = (Home::with_outbox(), Receiver::start());
+    let known = ("", "a", "from = '1h'");
+    home.write("postrider.toml", format_file(&receiver, "", &[known]));
+    // SQLite keeps its newest event.
+    home.append(&[("k1", "Placed"), ("k2", "Placed")]);
+    home.postrider(&["run", "--once"]).expect(0);
+    home.postrider(&["prune", "--keep", "0s"]).expect(0);
+    let relay = start(&home, "postrider.toml");
+    home.write("postrider.toml", format_file(&receiver, "", &[known, ("crm", "b", known.2)]));
+    home.postrider(&["config", "plan"]).expect(1).expect_stderr(&["sink crm cannot start"]);
+    let refusal = home.postrider(&["reload"]).expect(1).out;
+    assert!(refusal.contains("sink crm cannot start") && refusal.contains("oldest"), "{refusal}");
+    home.write("postrider.toml", format_file(&receiver, "", &[known, CRM]));
+    home.postrider(&["reload"]).expect(0);
+    home.append(&[("k1", "Paid")]);
+    wait_for_accepted(&receiver, 5);
+    stop(relay);
+}
+
 /// Starts a relay for each file.
 fn start_both(home: &Home, files: [String; 2]) -> [RunningProcess; 2] {
     let names = ["postrider.toml", "second.toml"];

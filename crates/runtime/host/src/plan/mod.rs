@@ -5,12 +5,13 @@
 
 mod count;
 mod matching;
+mod starts;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use postrider_adapter::OpenSource;
-use postrider_core::{ActiveControl, ConsumerName, Notice, Result, codes, pluralise};
+use postrider_core::{ActiveControl, ConsumerName, ErrorKind, Notice, Result, codes, pluralise};
 
 use crate::config::{Config, SinkConfig, SinkMark};
 use crate::control::{describe_pause, split_pause};
@@ -24,6 +25,7 @@ use crate::start::log_notice;
 pub use count::Count;
 use count::Counter;
 pub use matching::Change;
+pub(crate) use starts::find_bad_start;
 
 /// How long a relay counts the events of a new sink. Delivery waits meanwhile.
 const RELAY_COUNT_TIME: Duration = Duration::from_millis(500);
@@ -79,8 +81,11 @@ impl Plan {
     /// Plans every sink, and counts its events for at most `count_time`.
     ///
     /// # Errors
-    /// When the database fails.
+    /// When the database fails, or a new sink's start lies outside the kept events.
     pub async fn read(opened: &OpenSource, config: &Config, count_time: Duration) -> Result<Self> {
+        if let Some(notice) = find_bad_start(opened, config).await? {
+            return Err(notice.to_error(ErrorKind::Permanent));
+        }
         let mut plan = Self::compare(opened, config, None, count_time, Stage::Before).await?;
         plan.advice.extend(plan.setups.find_conflict());
         Ok(plan)
