@@ -95,7 +95,7 @@ fn compare_setups(checklist: &mut Checklist, setups: &Setups, config: &Config) {
         setups.live.iter().map(|Record { relay, setup, .. }| format!("{relay:?} runs {setup}"));
     let all = Vec::from_iter(all).join(", ");
     let conflict = setups.describe_fresh_conflict(SystemClock.now());
-    let conflict = conflict.map(|text| Finding::new(text, codes::RELAYS_DISAGREE.remedy));
+    let conflict = conflict.map(|it| Finding::new(it.problem(), it.remedy().unwrap_or_default()));
     let pairs = setups.live.iter().map(|one| (&one.setup.version, &one.setup.fingerprint));
     let pairs = BTreeSet::from_iter(pairs);
     let versions = BTreeSet::from_iter(pairs.iter().map(|(version, _)| version));

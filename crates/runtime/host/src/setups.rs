@@ -132,7 +132,7 @@ impl Setups {
     }
 
     /// Describes two live relays that split the events of a sink between different receivers.
-    fn describe_conflict(&self) -> Option<String> {
+    pub(crate) fn find_conflict(&self) -> Option<Notice> {
         let known = Vec::from_iter(self.live.iter().filter(|record| record.facts.is_some()));
         let (first, rest) = known.split_first()?;
         let in_group =
@@ -140,11 +140,11 @@ impl Setups {
         let across_groups = || {
             first.list_sinks().iter().find_map(|SinkMark { name, .. }| {
                 let (relay, group) = self.find_other_group(name)?;
-                Some(format!(
+                Some(report(format!(
                     "relay {} shares the checkpoints of sink {name} with relay {relay} of group \
                      {group}",
                     first.relay
-                ))
+                )))
             })
         };
         in_group.or_else(across_groups)
@@ -152,12 +152,7 @@ impl Setups {
 
     /// Returns whether two live relays split the events of a sink.
     pub fn has_conflict(&self) -> bool {
-        self.describe_conflict().is_some()
-    }
-
-    pub(crate) fn find_conflict(&self) -> Option<Notice> {
-        let code = codes::RELAYS_DISAGREE;
-        Some(code.notice(self.describe_conflict()?).with_remedy(code.remedy))
+        self.find_conflict().is_some()
     }
 
     /// Returns a conflict that a roll-out no longer explains.
@@ -167,24 +162,35 @@ impl Setups {
     }
 
     /// Describes a conflict that may still end with a roll-out.
-    pub fn describe_fresh_conflict(&self, now: Timestamp) -> Option<String> {
+    pub fn describe_fresh_conflict(&self, now: Timestamp) -> Option<Notice> {
         if self.find_lasting_conflict(now).is_some() {
             return None;
         }
-        let text = self.describe_conflict()?;
-        Some(format!("{text}, unless a roll-out ends this"))
+        Some(
+            self.find_conflict()?
+                .map_problem(|text| format!("{text}, unless a roll-out ends this")),
+        )
     }
 }
 
+fn report(problem: String) -> Notice {
+    codes::RELAYS_DISAGREE.notice(problem).with_remedy(codes::RELAYS_DISAGREE.remedy)
+}
+
 /// Describes a sink of `one` that `other` lacks, or feeds in another way.
-fn compare(one: &Record, other: &Record) -> Option<String> {
+fn compare(one: &Record, other: &Record) -> Option<Notice> {
     let (first, second) = (&one.relay, &other.relay);
     one.list_sinks().iter().find_map(|sink| {
         let name = &sink.name;
         let Some(twin) = other.list_sinks().iter().find(|twin| twin.name == *name) else {
-            return Some(format!(
-                "relay {first} has sink {name} and relay {second} has not, so that sink gets only \
-                 a part of the events"
+            // These events only wait, so a replay would repeat them among newer ones.
+            let notice = report(format!(
+                "relay {first} has sink {name} and relay {second} has not, so that sink gets no \
+                 events from the partitions of the latter"
+            ));
+            return Some(notice.with_remedy(
+                "a second service needs a group of its own in [relay]; otherwise give all relays \
+                 one file, and run postrider reload",
             ));
         };
         let differs = [
@@ -192,9 +198,9 @@ fn compare(one: &Record, other: &Record) -> Option<String> {
             ("filters, so each applies to", twin.filter != sink.filter),
         ];
         let (what, _) = differs.into_iter().find(|(_, differs)| *differs)?;
-        Some(format!(
+        Some(report(format!(
             "relays {first} and {second} give sink {name} different {what} only a part of the \
              events"
-        ))
+        )))
     })
 }

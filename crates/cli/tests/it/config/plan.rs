@@ -342,6 +342,15 @@ fn relays_with_different_receivers_are_a_problem_once_a_roll_out_would_be_over()
 }
 
 #[test]
+fn no_replay_is_advised_while_a_roll_out_adds_a_sink() {
+    let (home, receiver) = (Home::with_outbox(), Receiver::start());
+    let files = [&[UNNAMED][..], &[UNNAMED, CRM]].map(|sinks| format_file(&receiver, "", sinks));
+    let _relays = start_both(&home, files);
+    let status = home.postrider(&["status", "--config", "second.toml"]).expect(0).out;
+    assert!(status.contains("[relays.disagree]") && !status.contains("replay"), "{status}");
+}
+
+#[test]
 fn neither_another_secret_nor_another_service_in_its_own_group_is_a_problem() {
     let receiver = Receiver::start();
     let own = format_file(&receiver, "", &[("", "a?token=1", "")]);

@@ -74,8 +74,7 @@ pub async fn describe_fresh_conflict(opened: &OpenSource, progress: &Progress) -
         return None;
     }
     let setups = Setups::read(opened, &progress.group, false).await.ok()?;
-    let (text, code) = (setups.describe_fresh_conflict(progress.now)?, codes::RELAYS_DISAGREE);
-    Some(code.notice(text).with_remedy(code.remedy))
+    setups.describe_fresh_conflict(progress.now)
 }
 
 /// Reports a replication slot that nobody reads, with the cause if a relay is running. Unlike
