@@ -152,7 +152,8 @@ async fn rename(config: &Config, rename: Rename<'_>, mode: Mode) -> Result<Outco
     let is_found = rename.check(&operator).await?;
     let mut document = json!({ "renamed": is_found.then_some(old), "to": new });
     let mut summary = format!(
-        "renamed consumer {old} to {new}; its events wait until the relays' file has name = {:?}",
+        "renamed consumer {old} to {new}; its events go only through relays whose file has \
+         name = {:?}",
         new.as_str()
     );
     if mode == Mode::DryRun {

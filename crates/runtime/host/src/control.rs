@@ -105,7 +105,11 @@ impl<'a> Operator<'a> {
     /// Pauses everything in `scope`, and returns the controls that were set.
     pub async fn pause(&self, scope: &Scope) -> Result<Vec<Control>> {
         let controls = self.plan_pause(scope).await?;
-        self.change("pause", describe_all(&controls), &|_| false, &controls).await?;
+        // An operator's pause must outlast that of an unfinished rename, so it takes its place.
+        let mut begun = self.list_controls().await?;
+        begun.retain(|active| is_rename_begun(active) && controls.contains(&active.control));
+        let is_replaced = |control: &Control| begun.iter().any(|it| it.control == *control);
+        self.change("pause", describe_all(&controls), &is_replaced, &controls).await?;
         Ok(controls)
     }
 

@@ -19,6 +19,7 @@ use crate::history_format::{
 };
 pub use crate::history_format::{RELOADED, RelaySetup, find_setup, format_request_reason};
 use crate::plan::{Plan, find_bad_start};
+use crate::rename::find_unfinished;
 use crate::running::RunningRelay;
 use crate::setups::format_facts;
 use crate::start::{Observer, RouteOptions};
@@ -138,10 +139,16 @@ impl Reloader {
         Ok((verb, format_detail(&self.config.borrow(), &notes)))
     }
 
-    /// Refuses a new sink that could never start. If the database is down, the sink reports that
-    /// itself later.
+    /// Refuses a new sink that could never start, or whose checkpoints still have its former name.
+    /// A reload must work while the database is down, so a failed check refuses nothing.
     async fn check_starts(&self, new: &Config) -> Result<()> {
-        let finding = find_bad_start(&self.running.opened, new);
+        let opened = &self.running.opened;
+        let finding = async {
+            match find_unfinished(&opened.store.history.latest().await?.1, new) {
+                None => find_bad_start(opened, new).await,
+                found => Ok(found),
+            }
+        };
         match tokio::time::timeout(PLAN_TIMEOUT, finding).await {
             Ok(Ok(Some(notice))) => Err(notice.to_error(ErrorKind::Permanent).into()),
             _ => Ok(()),

@@ -7,13 +7,14 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Result, bail};
-use postrider_core::{Action, ActiveControl, ConsumerName, Control};
+use postrider_core::{Action, ActiveControl, ConsumerName, Control, Notice};
 use serde_json::Value as Json;
 
 use crate::config::Config;
 use crate::control::Operator;
 use crate::error::{SourceContext, Usage};
 use crate::health::list_running;
+use crate::reason::quote_word;
 
 /// Begins the reason of the pause on a former name. It is a stored format.
 const GUARD_REASON: &str = "renamed to ";
@@ -34,6 +35,19 @@ pub(crate) fn is_rename_guard(active: &ActiveControl) -> bool {
 pub(crate) fn is_rename_begun(active: &ActiveControl) -> bool {
     matches!(active.control, Control::Pause { partition: None, .. })
         && active.reason.starts_with(BEGUN_REASON)
+}
+
+/// Describes an unfinished rename whose new name the configuration has already.
+pub(crate) fn find_unfinished(controls: &[ActiveControl], config: &Config) -> Option<Notice> {
+    controls.iter().filter(|active| is_rename_begun(active)).find_map(|active| {
+        let old = find_sink(&active.control)?;
+        let new = ConsumerName::new(&active.reason[BEGUN_REASON.len()..]).ok()?;
+        let notice = Notice::from(format!("the rename of sink {old} to {new} has not finished"));
+        let [from, to] = [old, &new].map(|name| quote_word(name.as_str()));
+        let selection = config.format_selection();
+        let remedy = format!("first run postrider consumers rename {from} {to}{selection}");
+        (config.has_consumer(&new) && !config.has_consumer(old)).then(|| notice.with_remedy(remedy))
+    })
 }
 
 /// Returns whether a control only guards a former name that the configuration no longer has.
@@ -134,12 +148,22 @@ impl Rename<'_> {
         let is_begun = controls.iter().any(|it| it.control == pause[0] && is_rename_begun(it));
         let is_replaced = |control: &Control| is_begun && *control == pause[0];
         self.record(operator, None, format!("{BEGUN_REASON}{new}"), &is_replaced, &pause).await?;
+        let read_pause = async || {
+            let controls = operator.list_controls().await?;
+            anyhow::Ok(controls.into_iter().find(|it| it.control == pause[0]))
+        };
+        let before = read_pause().await?;
         if !list_running(opened, &config.group).await.source_context("list the relays")?.is_empty()
         {
             // A relay reads the controls with each renewal of its leases, and one that cannot
             // renew them stops.
             let poll = opened.store.history.history_poll_interval();
             tokio::time::sleep(config.relay.lease_ttl + poll + config.relay.drain_timeout).await;
+        }
+        if before.is_none() || read_pause().await? != before {
+            bail!(
+                "nothing was renamed, because sink {old} was paused or resumed meanwhile; try again"
+            );
         }
         let former_guard = self.copy_controls(operator).await?;
         opened.store.checkpoints.rename_consumer(old, new).await.source_context("rename")?;

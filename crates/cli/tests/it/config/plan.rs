@@ -256,13 +256,33 @@ fn a_sink_that_is_renamed_by_an_interrupted_command_does_not_look_renamed() {
     home.append(&[("k1", "Paid")]);
     let status = home.postrider(&["status", "--check"]).expect(1).out;
     assert!(status.contains("consumers rename again"), "{status}");
-    stop(relay);
     home.write("postrider.toml", format_file(&receiver, "", &[("billing", "a", "from = 'now'")]));
     home.postrider(&["config", "plan"]).expect(8);
+    let refusal = home.postrider(&["reload"]).expect(1).out;
+    assert!(refusal.contains("first run postrider consumers rename webhook billing"), "{refusal}");
+    stop(relay);
+    home.postrider(&["pause", "--source", "app.db", "--reason", "audit"]).expect(0);
     home.postrider(&["consumers", "rename", "webhook", "billing"]).expect(0);
     home.postrider(&["config", "plan"]).expect(0);
+    assert_eq!(
+        home.postrider(&["resume"]).expect(0).out.lines().next(),
+        Some("resumed: sink billing")
+    );
     home.postrider(&["run", "--once"]).expect(0);
     assert_eq!(receiver.accepted().len(), 2);
+}
+
+#[test]
+fn a_sink_that_is_renamed_keeps_its_name_if_its_pause_ends_meanwhile() {
+    let (home, receiver) = (Home::with_outbox(), Receiver::start());
+    let relay = start_from_now(&home, &receiver, "");
+    let rename = home.start(&["consumers", "rename", "webhook", "billing"]);
+    relay.wait_for_line("control set");
+    home.postrider(&["resume", "--sink", "webhook"]).expect(0);
+    rename.wait_for_line("nothing was renamed");
+    assert_eq!(rename.wait_for_exit(), Some(1));
+    assert!(!home.postrider(&["consumers", "list"]).out.contains("billing"));
+    stop(relay);
 }
 
 #[test]

@@ -17,7 +17,8 @@ pub(crate) async fn find_bad_start(opened: &OpenSource, config: &Config) -> Resu
             Err(error) if error.kind() == ErrorKind::Permanent => {
                 let (name, cause) = (&sink.options.name, error.problem());
                 let problem = format!("sink {name} cannot start where its `from` says: {cause}");
-                let remedy = "set from = \"oldest\", or a start among the events that are kept";
+                let remedy = "if the sink only has a new name, first run postrider consumers \
+                              rename; otherwise set from = \"oldest\", or a later start";
                 return Ok(Some(Notice::from(problem).with_remedy(remedy)));
             }
             result => result?,
