@@ -30,6 +30,7 @@ pub mod replay;
 mod route;
 mod running;
 pub mod serve;
+mod settle;
 pub mod setups;
 pub mod skip;
 pub mod stand_in;

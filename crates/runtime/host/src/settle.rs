@@ -1,0 +1,137 @@
+//! Requeues, skips and drops dead letters for an operator, and says what such a change leaves out.
+
+use anyhow::Result;
+use postrider_core::{DeadLetterFilter, DeadLetterState, Notice, pluralise};
+
+use crate::control::{Operator, Scope, describe_pause, split_pause};
+use crate::error::SourceContext;
+use crate::unreadable::Unreadable;
+
+/// What to do with dead letters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SettleAction {
+    /// Deliver the dead letters again.
+    Requeue,
+    /// Keep the dead letters, and let later events of their keys continue.
+    Skip,
+    /// Delete the dead letters.
+    Drop,
+}
+
+impl SettleAction {
+    /// Returns the states of the dead letters that the action changes.
+    pub fn list_states(self) -> &'static [DeadLetterState] {
+        use DeadLetterState::{Parked, Requeued, Skipped, Waiting};
+        match self {
+            Self::Requeue => &[Parked, Skipped],
+            Self::Skip => &[Parked, Requeued],
+            Self::Drop => &[Parked, Waiting, Requeued, Skipped],
+        }
+    }
+
+    /// Returns what the action selects with `filter`. A skipped event was given up, and would
+    /// arrive out of order, so a requeue takes it only if the filter names its state or number.
+    pub fn narrow(self, filter: &DeadLetterFilter) -> DeadLetterFilter {
+        let is_parked_only = self == Self::Requeue && filter.ids.is_empty();
+        let state = filter.state.or(is_parked_only.then_some(DeadLetterState::Parked));
+        DeadLetterFilter { state, ..filter.clone() }
+    }
+}
+
+impl Operator<'_> {
+    /// Requeues, skips or drops the dead letters that the action [selects](SettleAction::narrow).
+    /// Returns how many changed.
+    pub async fn settle(&self, settle: SettleAction, filter: &DeadLetterFilter) -> Result<u64> {
+        let filter = &settle.narrow(filter);
+        let letters = &self.opened.store.dead_letters;
+        let (verb, count) = match settle {
+            SettleAction::Requeue => ("requeue", letters.requeue(filter).await),
+            SettleAction::Skip => ("skip", letters.skip(filter).await),
+            SettleAction::Drop => ("drop", letters.discard(filter).await),
+        };
+        let count = count.source_context(verb)?;
+        if count > 0 {
+            self.record_done(verb, describe_dead_letters(count, filter)).await;
+        }
+        Ok(count)
+    }
+
+    /// Returns how many dead letters [`settle`](Self::settle) would change.
+    pub async fn plan_settle(
+        &self,
+        settle: SettleAction,
+        filter: &DeadLetterFilter,
+    ) -> Result<u64> {
+        let filter = &settle.narrow(filter);
+        let mut count = 0;
+        for &state in settle.list_states() {
+            if filter.state.is_none_or(|own| own == state) {
+                let filter = DeadLetterFilter { state: Some(state), ..filter.clone() };
+                let counted = self.opened.store.dead_letters.count(&filter).await;
+                count += counted.source_context("count dead letters")?;
+            }
+        }
+        Ok(count.saturating_sub(self.find_unreadable(settle, filter).await?.count))
+    }
+
+    /// Describes the pauses that will still hold dead letters after [`settle`](Self::settle) has
+    /// requeued them. Call it before that.
+    pub async fn describe_holding_pauses(
+        &self,
+        settle: SettleAction,
+        filter: &DeadLetterFilter,
+    ) -> Result<Vec<Notice>> {
+        if settle != SettleAction::Requeue {
+            return Ok(Vec::new());
+        }
+        let (letters, filter) = (&self.opened.store.dead_letters, settle.narrow(filter));
+        let mut notices = Vec::new();
+        for active in self.list_controls().await? {
+            let Some((sink, partition, key)) = split_pause(&active.control) else { continue };
+            let scope = Scope {
+                sink: filter.consumer.clone(),
+                partition: None,
+                key: key.and(filter.key.clone()),
+            };
+            let key = key.or(filter.key.as_ref()).cloned();
+            let held = DeadLetterFilter { consumer: Some(sink.clone()), key, ..filter.clone() };
+            if scope.contains(&active.control)
+                && letters.count(&held).await.source_context("count dead letters")? > 0
+            {
+                let pause = describe_pause(&active, &self.config.format_selection());
+                // Dead letters cannot be counted by partition.
+                let verb = if partition.is_some() { "may wait" } else { "wait" };
+                let prefix = format!("requeued events {verb}, because ");
+                notices.extend(pause.map(|it| it.prefixed(&prefix)));
+            }
+        }
+        Ok(notices)
+    }
+
+    /// Finds the dead letters that [`settle`](Self::settle) leaves as they are, because they are
+    /// unreadable.
+    pub async fn find_unreadable(
+        &self,
+        settle: SettleAction,
+        filter: &DeadLetterFilter,
+    ) -> Result<Unreadable> {
+        if settle != SettleAction::Requeue {
+            return Ok(Unreadable::default());
+        }
+        let found =
+            Unreadable::find(&*self.opened.store.dead_letters, &settle.narrow(filter)).await;
+        found.source_context("look for unreadable dead letters")
+    }
+}
+
+pub(crate) fn describe_dead_letters(count: u64, filter: &DeadLetterFilter) -> String {
+    let ids = filter.ids.iter().map(|id| id.get().to_string()).collect::<Vec<_>>();
+    let parts = [
+        Some(pluralise(count, "dead letter")),
+        filter.consumer.as_ref().map(|sink| format!("sink {sink}")),
+        filter.key.as_ref().map(|key| format!("key {key:?}")),
+        filter.state.map(|state| format!("state {}", state.as_str())),
+        (!ids.is_empty()).then(|| format!("id {}", ids.join(" "))),
+    ];
+    parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
+}
