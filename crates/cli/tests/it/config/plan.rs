@@ -250,7 +250,8 @@ fn a_sink_that_is_renamed_by_an_interrupted_command_does_not_look_renamed() {
     let relay = start_from_now(&home, &receiver, "");
     let rename = home.start(&["consumers", "rename", "webhook", "billing"]);
     relay.wait_for_line("control set");
-    rename.send_signal(rustix::process::Signal::INT);
+    // A background job of a shell ignores SIGINT, and so do the processes that it starts.
+    rename.send_signal(rustix::process::Signal::KILL);
     assert_ne!(rename.wait_for_exit(), Some(0));
     home.postrider(&["resume", "--all"]).expect(0);
     home.append(&[("k1", "Paid")]);
