@@ -24,6 +24,8 @@ export const tableNames: string[] = [
   "postrider_partition",
   "postrider_rate",
   "postrider_rates",
+  "postrider_record",
+  "postrider_records",
   "postrider_relay",
   "postrider_relays",
   "postrider_sha256",

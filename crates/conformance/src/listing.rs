@@ -60,6 +60,7 @@ mod tests {
             ("feed", include_str!("store/feed.rs")),
             ("leases", include_str!("store/leases.rs")),
             ("history", include_str!("store/history.rs")),
+            ("records", include_str!("store/records.rs")),
             ("fencing", include_str!("store/fencing.rs")),
             ("checkpoints", include_str!("store/checkpoints.rs")),
             ("dead_letters", include_str!("store/dead_letters.rs")),

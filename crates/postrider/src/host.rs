@@ -12,5 +12,6 @@ pub mod config {
 /// An operator's actions, such as pause, skip and requeue.
 pub mod control {
     pub use postrider_core::{DeadLetterFilter, DeadLetterId, DeadLetterState};
-    pub use postrider_host::control::{Operator, Scope, SettleAction};
+    pub use postrider_host::control::{Operator, Scope};
+    pub use postrider_host::settle::SettleAction;
 }

@@ -10,7 +10,7 @@ use postrider_conformance::oracle::Verdict;
 use postrider_conformance::samples::{consumer, group, key};
 use postrider_core::{
     Action, Checkpoints, Control, DeadLetterFilter, DeadLetterState, DeadLetters, ErrorKind, Event,
-    Feed, History, Leases, NewEvent,
+    Feed, Leases, NewEvent, RelayStore,
 };
 use postrider_sink_memory::{Fault, MemorySink};
 use postrider_store_memory::MemoryTransaction;
@@ -198,11 +198,9 @@ impl Scenario {
 
     async fn set_control(&self, control: Option<Control>) {
         let [actor, verb, detail, reason] = ["operator", "change", "", ""].map(str::to_owned);
-        let history: &dyn History = &self.simulation.store;
+        let store = RelayStore::from(std::sync::Arc::new(self.simulation.store.clone()));
         let action = Action { actor, verb, detail, reason };
-        let recorded = history
-            .record(action, Default::default(), &|_| control.is_none(), control.as_slice())
-            .await;
+        let recorded = store.record(&action, &|_| control.is_none(), control.as_slice()).await;
         recorded.expect("the memory store records");
     }
 

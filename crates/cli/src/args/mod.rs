@@ -526,10 +526,9 @@ pub(crate) enum ConsumersCommand {
     List(SelectionArgs),
     /// Remove a consumer, with its checkpoints and dead letters
     Remove(RemoveConsumerArgs),
-    /// Give a sink's checkpoints, dead letters and pauses to a new name
+    /// Give a sink a new name, under which it keeps its checkpoints, dead letters and pauses
     #[command(after_help = "\
-Run it before the relays get the new name. They may keep running: the sink waits until they
-have the new file. To stop the sink safely, the command takes about 15 s.
+Run it before the relays get the new name. They keep delivering, with either name in their file.
 
 Example:
   postrider consumers rename webhook billing")]
@@ -548,7 +547,7 @@ pub(crate) struct ClearLossArgs {
 /// The flags of `consumers rename`.
 #[derive(Debug, Args)]
 pub(crate) struct RenameConsumerArgs {
-    /// The name that has the checkpoints; a sink without a name is named for its kind
+    /// The present name; a sink without a name is named for its kind
     pub(crate) old: ConsumerName,
     /// The new name
     pub(crate) new: ConsumerName,
@@ -570,6 +569,19 @@ pub(crate) struct RemoveConsumerArgs {
     /// Do not ask for confirmation
     #[arg(long, short)]
     pub(crate) yes: bool,
+    #[command(flatten)]
+    pub(crate) selection: SelectionArgs,
+}
+
+/// The flags of `config apply`.
+#[derive(Debug, Args)]
+pub(crate) struct ApplyArgs {
+    /// Do not ask before a sink with a new name starts anew
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+    /// Why, for the history
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) reason: Option<String>,
     #[command(flatten)]
     pub(crate) selection: SelectionArgs,
 }
@@ -608,11 +620,19 @@ pub(crate) enum ConfigCommand {
     /// Say what the file will do, by comparing it with the database; changes nothing
     #[command(after_help = "\
 The exit code is 8 if a sink would get events again, is renamed or gone, has an unsafe
-destination, or if another group runs it.
+destination, or if a relay with this file would be refused.
 
 Example:
   postrider config plan --config new.toml")]
     Plan(SelectionArgs),
+    /// Let relays with this file replace running relays that have other sinks
+    #[command(after_help = "\
+Run it before a roll-out that changes a sink's destination, filter or group, or removes a sink.
+Relays with the old file then stop delivering a changed sink, and its events wait for the new ones.
+
+Example:
+  postrider config apply --config new.toml")]
+    Apply(ApplyArgs),
     /// Print the JSON Schema of the configuration file
     Schema,
 }

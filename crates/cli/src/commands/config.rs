@@ -15,7 +15,7 @@ use serde_json::json;
 use super::advice::{add_advice, print_advice};
 use super::fleet::check::check_members;
 use super::prepare::{find_selection, load_file};
-use super::{new_config, plan};
+use super::{apply, new_config, plan};
 use crate::args::{ConfigCommand, GlobalArgs};
 use crate::exit::USAGE;
 use crate::output::{Output, TextStyle};
@@ -28,6 +28,7 @@ pub(super) fn run(global: &GlobalArgs, command: ConfigCommand, output: Output) -
     match command {
         ConfigCommand::New(args) => new_config::run(&global.config, &args, output)?,
         ConfigCommand::Plan(selection) => return plan::run(global, &selection, output),
+        ConfigCommand::Apply(args) => return apply::run(global, &args, output),
         ConfigCommand::Schema => output.print_json(&schema::build_schema(KINDS))?,
         ConfigCommand::Check { file, skip_references } => {
             let file = file.as_deref().unwrap_or(&global.config);

@@ -8,11 +8,11 @@ use anyhow::{Result, bail};
 use postrider_adapter::text::{escape, format_time};
 use postrider_core::ConsumerName;
 use postrider_host::config::{Config, Requirement};
+use postrider_host::consumers::Rename;
 use postrider_host::control::Operator;
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::open;
 use postrider_host::partitions::{read_rows, read_standing};
-use postrider_host::rename::Rename;
 use serde_json::{Value as Json, json};
 
 use super::action::{Action, Effect, Mode, Turn};
@@ -149,18 +149,19 @@ async fn rename(config: &Config, rename: Rename<'_>, mode: Mode) -> Result<Outco
     let Rename { old, new } = rename;
     let opened = open(config).await?;
     let operator = Operator::from_local_user(&opened, config, None);
-    let is_found = rename.check(&operator).await?;
+    let id = rename.check(&operator).await?;
+    let is_found = id.is_some();
     let mut document = json!({ "renamed": is_found.then_some(old), "to": new });
     let mut summary = format!(
-        "renamed consumer {old} to {new}; its events go only through relays whose file has \
+        "renamed consumer {old} to {new}; relays keep delivering, and their files can now have \
          name = {:?}",
         new.as_str()
     );
     if mode == Mode::DryRun {
         document["dryRun"] = true.into();
         summary = format!("would rename consumer {old} to {new}");
-    } else if is_found {
-        rename.apply(&operator).await?;
+    } else if let Some(id) = &id {
+        rename.apply(&operator, id).await?;
     }
     Ok(Outcome { count: u64::from(is_found), summary, document, ..Outcome::default() })
 }

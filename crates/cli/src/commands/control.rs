@@ -10,13 +10,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use postrider_adapter::OpenSource;
 use postrider_adapter::text::{escape, format_duration, format_time};
-use postrider_core::{Control, HistoryEntry, LeaseInfo, RelayId, codes};
+use postrider_core::{Control, HistoryEntry, LeaseInfo, RelayId};
 use postrider_host::config::{Config, Deployment, Requirement};
 use postrider_host::control::Operator;
 use postrider_host::error::SourceContext;
 use postrider_host::health::list_running;
 use postrider_host::open;
-use postrider_host::plan::Plan;
 use postrider_host::reload::{RELOADED, format_request_reason};
 use postrider_relay::RETENTION_LEASE;
 use postrider_settings::Lookup;
@@ -24,7 +23,7 @@ use serde_json::{Value as Json, json};
 use tokio::time::Instant;
 
 use super::action::{Action, Effect, Mode, TIMEOUT, Turn};
-use super::confirm::{confirm, has_terminal};
+use super::confirm::confirm;
 use super::control_list::print_controls;
 use super::fleet::drain::end_drain;
 use super::outcome::{CommandResult, Outcome};
@@ -38,9 +37,7 @@ use crate::output::{Cell, Output, TextStyle};
 
 /// The time between two polls while a command waits for the relays.
 const POLL_EVERY: Duration = Duration::from_millis(200);
-/// How long `reload` counts the events of each sink before it asks a person.
-const COUNT_TIME: Duration = Duration::from_secs(1);
-/// The number of history entries in one read. Each entry lists all controls then in force.
+/// The number of history entries in one read.
 const PAGE: usize = 50;
 const HISTORY_HEADING: [&str; 6] = ["NO", "WHEN", "WHO", "WHAT", "DETAIL", "WHY"];
 
@@ -201,18 +198,6 @@ async fn wait_for_leases(
     }
 }
 
-/// Asks a person before a reload makes a renamed sink start anew. A script gets the same finding in
-/// the relays' answers, and can run `config plan` first.
-async fn confirm_rename(opened: &OpenSource, config: &Config) -> Result<()> {
-    if !has_terminal() {
-        return Ok(());
-    }
-    let plan = Plan::read(opened, config, COUNT_TIME).await.unwrap_or_default();
-    let renames = plan.warnings.iter().filter(|notice| notice.code == Some(codes::SINK_RENAMED));
-    let texts = Vec::from_iter(renames.map(|notice| escape(notice).to_string()));
-    confirm(&format!("{}\nreload all the same?", texts.join("\n")), texts.is_empty())
-}
-
 /// One relay's answer to a request to reload.
 struct Answer {
     /// `None` for a member that sleeps.
@@ -280,11 +265,8 @@ fn reload(
     let all = SelectionArgs::select_all(Some(timeout.saturating_add(TIMEOUT)));
     let verb = ["request", "requested"];
     let action = Action::new(&all, Effect::Harmless, Mode::Apply, verb, "reload");
-    action.run(deployment, output, async |config: &Config, turn: Turn| {
+    action.run(deployment, output, async |config: &Config, _: Turn| {
         let opened = open(config).await?;
-        if turn.is_alone {
-            confirm_rename(&opened, config).await?;
-        }
         // All members share one configuration file. A reload for one member is therefore also
         // requested in the control database, where it reaches every relay.
         if let Some(control) = &of_fleet {
@@ -309,7 +291,8 @@ fn find_members_control(deployment: &Deployment) -> Result<Option<Config>> {
 /// Asks for a reload, and waits for the answers of the group's relays.
 async fn request_reload(operator: &Operator<'_>, timeout: Duration) -> Result<Vec<Answer>> {
     let group = &operator.config.group;
-    let mut relays = list_running(operator.opened, group).await.context("list the relays")?;
+    let mut relays =
+        list_running(&operator.opened.store, group).await.context("list the relays")?;
     if relays.is_empty() && operator.config.member().is_some() {
         operator.request_reload().await?;
         let detail = "the member is not awake, so its relay answers only in the log".to_owned();
@@ -329,7 +312,7 @@ async fn request_reload(operator: &Operator<'_>, timeout: Duration) -> Result<Ve
             }
         }
         // A relay that has stopped will not answer, and needs no reload.
-        let live = list_running(operator.opened, group).await.context("list the relays")?;
+        let live = list_running(&operator.opened.store, group).await.context("list the relays")?;
         relays.retain(|id| live.contains(id) || answers.contains_key(id.as_str()));
     }
     let describe = |relay: RelayId| {
@@ -342,8 +325,7 @@ async fn request_reload(operator: &Operator<'_>, timeout: Duration) -> Result<Ve
     Ok(relays.into_iter().map(describe).collect())
 }
 
-/// Returns at most `limit` history entries whose number is above `after`, newest first. Each
-/// entry's list of controls is emptied.
+/// Returns at most `limit` history entries whose number is above `after`, newest first.
 async fn read_history(
     operator: &Operator<'_>,
     after: u64,
@@ -355,7 +337,6 @@ async fn read_history(
         let page = operator.opened.store.history.list(before, PAGE).await;
         let mut page = page.source_context("read the history")?;
         page.retain(|entry| entry.number > after);
-        page.iter_mut().for_each(|entry| entry.controls = Vec::new());
         let is_last = page.len() < PAGE;
         entries.extend(page);
         if is_last || entries.len() >= limit {

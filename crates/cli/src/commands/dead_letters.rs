@@ -10,9 +10,10 @@ use postrider_core::{
     DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState, Entry, Evidence, FailedAttempt,
 };
 use postrider_host::config::{Config, Requirement};
-use postrider_host::control::{Operator, SettleAction};
+use postrider_host::control::Operator;
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::open;
+use postrider_host::settle::SettleAction;
 use serde_json::{Value as Json, json};
 
 use super::action::{Action, Effect, Mode, Turn};

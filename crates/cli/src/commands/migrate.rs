@@ -10,7 +10,7 @@ use postrider_core::SchemaOnOpen;
 use postrider_host::config::Config;
 use postrider_host::control::Operator;
 use postrider_host::error::{SourceContext, Usage};
-use postrider_host::{first_checkpoints, open_unchecked, owner, serve};
+use postrider_host::{open_unchecked, owner, serve, starts};
 
 use super::table_plan::refuse_kind;
 use crate::args::InitArgs;
@@ -60,7 +60,7 @@ async fn migrate_as_configured(config: &Config, args: &InitArgs) -> Result<OpenS
     // another owner's.
     if !args.take_over {
         owner::check_before_init(config).await?;
-    } else if let Ok(opened) = config.source.open(SchemaOnOpen::Require).await {
+    } else if let Ok(opened) = config.open(SchemaOnOpen::Require).await {
         former = take_over(&opened).await?;
     }
     let mut installed = Vec::new();
@@ -84,7 +84,7 @@ async fn migrate_as_configured(config: &Config, args: &InitArgs) -> Result<OpenS
     if let Some(log) = &opened.log {
         log.repair_copy().await.source_context("repair the copy")?;
     }
-    first_checkpoints::write(&opened, config).await.source_context("mark the sinks' start")?;
+    starts::save_for_member(&opened, config).await.source_context("mark the sinks' start")?;
     serve::register(config, &opened).await?;
     Ok(opened)
 }

@@ -4,6 +4,7 @@
 
 mod action;
 mod advice;
+mod apply;
 mod completions;
 mod config;
 mod confirm;

@@ -3,9 +3,11 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
+use postrider_adapter::text::escape;
 use postrider_core::{Control, Notice, pluralise};
 use postrider_host::config::{Config, Deployment};
 use postrider_host::control::{Operator, Scope, describe_pause};
+use postrider_host::obedience::Obedience;
 use postrider_host::open;
 use serde_json::json;
 
@@ -56,10 +58,15 @@ pub(super) fn run(
             Verb::Pause | Verb::ResumeAll => 0,
         };
         let controls = change(verb, &operator, args, turn.mode).await?;
+        let mut obedience = Obedience::Done;
+        if turn.mode == Mode::Apply && !controls.is_empty() {
+            obedience =
+                operator.wait_for_relays(verb != Verb::Pause && config.member().is_none()).await?;
+        }
         let has_resumed = verb != Verb::Pause && turn.mode == Mode::Apply;
         let shows_rest = has_resumed && turn.is_alone && !output.json;
         let remaining = if shows_rest { list_pauses(&operator).await } else { Ok(Vec::new()) };
-        Ok(Changed { verb, mode: turn.mode, controls, spared, remaining })
+        Ok(Changed { verb, mode: turn.mode, controls, obedience, spared, remaining })
     })
 }
 
@@ -68,6 +75,7 @@ struct Changed {
     verb: Verb,
     mode: Mode,
     controls: Vec<Control>,
+    obedience: Obedience,
     /// How many further pauses `--all` would end.
     spared: u64,
     /// The pauses that are still in force. A failure to read them must not hide the change.
@@ -79,7 +87,14 @@ impl CommandResult for Changed {
         if self.mode == Mode::DryRun {
             return self.into_outcome().print(output);
         }
+        if output.json {
+            output.print_json_line(&self.into_outcome().document)?;
+            return Ok(ExitCode::SUCCESS);
+        }
         print_controls(self.verb.words()[1], &self.controls, output)?;
+        if let Some(sentence) = self.obedience.describe() {
+            output.print_line(escape(&sentence))?;
+        }
         print_advice(&self.remaining?, &[], output)?;
         Ok(ExitCode::SUCCESS)
     }
@@ -89,8 +104,12 @@ impl CommandResult for Changed {
             let pauses = pluralise(self.spared, "pause");
             format!("left in force: {pauses} of keys or partitions, which --all would end")
         });
-        let warnings = Vec::from_iter(warning);
-        Outcome { warnings, ..describe(self.verb, &self.controls, self.mode) }
+        let warnings = Vec::from_iter(warning.into_iter().chain(self.obedience.describe()));
+        let mut outcome = describe(self.verb, &self.controls, self.mode);
+        if self.mode == Mode::Apply {
+            outcome.document["result"] = self.obedience.as_str().into();
+        }
+        Outcome { warnings, ..outcome }
     }
 }
 

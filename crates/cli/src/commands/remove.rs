@@ -17,7 +17,7 @@ use postrider_host::control::Operator;
 use postrider_host::error::SourceContext;
 use postrider_host::partitions::read_rows;
 use postrider_host::{open, owner};
-use serde_json::{Value as Json, json};
+use serde_json::json;
 
 use super::confirm::confirm;
 use super::prepare::{block_on, load_source_config};
@@ -100,7 +100,7 @@ async fn run_stopped<T>(config: &Config, work: impl Future<Output = Result<T>>) 
     let drain = Control::Drain { group: config.group.clone(), relay: relay.clone() };
     let [actor, reason] = [&operator.actor, &operator.reason].map(String::clone);
     let action = Action { actor, verb: "drain".to_owned(), detail: drain.to_string(), reason };
-    if opened.store.history.record(action, Json::Null, &|_| false, &[drain]).await.is_ok() {
+    if opened.store.record(&action, &|_| false, &[drain]).await.is_ok() {
         let _ = tokio::time::timeout(STOP_WITHIN, wait_for_stop(&opened, config)).await;
     }
     let result = work.await;
@@ -156,7 +156,9 @@ async fn check_losses(config: &Config, is_forced: bool) -> Result<Vec<String>> {
         let pending = if opened.log.is_some() && !own.is_empty() {
             own.iter().map(|one| one.pending).sum()
         } else {
-            count_unread(&*opened.feed, &consumer, &own).await.source_context("read the feed")?
+            count_unread(&*opened.feed, &opened.store.names.to_id(&consumer), &own)
+                .await
+                .source_context("read the feed")?
         };
         if pending > 0 {
             lost.push(format!("undelivered events of {consumer}: at least {pending}"));

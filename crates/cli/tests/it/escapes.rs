@@ -40,13 +40,13 @@ fn log_lines_and_json_have_no_raw_control_characters() {
     let start = |sink: &str, format: &str| {
         let config = format!(
             "admin.listen = 'off'\nlog.format = '{format}'\n[source]\nkind = 'sqlite'\n\
-             url = 'app.db'\n[[sink]]\nkind = 'jsonl'\npath = 'out'\nname = '{sink}'"
+             url = 'app.db'\n[[sink]]\nkind = 'jsonl'\npath = '{sink}'\nname = '{sink}'"
         );
         home.write(HOSTILE, config);
         home.start(&["run", "--config", HOSTILE])
     };
     let first = start("old", "text");
-    eventually("a delivery", || home.path("out").metadata().ok().filter(|file| file.len() > 0));
+    eventually("a delivery", || home.path("old").metadata().ok().filter(|file| file.len() > 0));
     first.send_signal(Signal::TERM);
     assert_eq!(first.wait_for_exit(), Some(0));
     for format in ["text", "json"] {

@@ -60,7 +60,7 @@ fn check_hand_over(sick: usize, fault: fn(&Endpoint), then: fn(&Endpoint, &Relay
     let shop = Shop::create(&server, "shop", FEED);
     let arrivals = Arrivals::default();
     let endpoints = [(); 3].map(|()| Endpoint::start(arrivals.clone()));
-    let relays = start_group(&shop, endpoints.each_ref().map(|one| one.describe_sink("billing")));
+    let relays = start_group(&shop, endpoints.each_ref().map(|one| one.describe_way("billing")));
     let write = || shop.append(KEYS);
     repeat_during(write, || {
         expect_flow(&shop, &arrivals);
@@ -161,13 +161,13 @@ fn no_lease_moves_while_all_relays_get_503() {
 
 #[test]
 #[ignore = "needs: postgres"]
-fn a_new_relay_with_a_wrong_address_takes_no_lease_until_the_healthy_one_stops() {
+fn a_new_relay_with_a_wrong_proxy_takes_no_lease_until_the_healthy_one_stops() {
     let server = start_server();
     let shop = Shop::create(&server, "shop", FEED);
     let [billing, audit] = [(); 2].map(|()| Endpoint::start(Arrivals::default()));
     let wrong = Endpoint::start(billing.arrivals.clone());
     wrong.cut();
-    let describe = |one: &Endpoint| one.describe_sink("billing") + &audit.describe_sink("audit");
+    let describe = |one: &Endpoint| one.describe_way("billing") + &audit.describe_sink("audit");
     let [healthy] = start_group(&shop, [describe(&billing)]);
     let leases = read_leases(&shop);
     let new = shop.start_relay(&describe(&wrong));

@@ -193,7 +193,7 @@ fn the_outbox_alone_delivers_and_a_missing_feature_names_its_command() {
     home.postrider(&["status"]).expect(0);
     let published = "SELECT sum(published) FROM postrider.checkpoint";
     assert_eq!(database.psql(published).expect("read"), "1");
-    assert_eq!(database.psql(tables).expect("count"), "20");
+    assert_eq!(database.psql(tables).expect("count"), "21");
 
     let url = database.url();
     home.write("postrider.toml", format!("[source]\nkind = 'postgres-wal'\nurl = '{url}'"));

@@ -49,7 +49,7 @@ fn the_printed_upgrade_keeps_the_grants() {
     let before = grants();
     let home = Home::new();
     configure(&home, &database);
-    assert!(home.postrider(&["status"]).expect(0).out.contains("mysql.outdated"));
+    home.postrider(&["status"]).expect(1).expect_stderr(&["postrider_records", "postrider init"]);
     sql(&home.postrider(&["init", "--sql", "--from-version", "1"]).expect(0).out);
     assert!(!home.postrider(&["status"]).expect(0).out.contains("mysql.outdated"));
     assert_eq!(grants(), before);

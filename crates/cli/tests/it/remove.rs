@@ -123,9 +123,6 @@ fn remove_two_outboxes(version: Version) {
     let refusal = database.psql(&script).expect_err("a relay runs");
     assert!(format!("{refusal:#}").contains("relays are running"), "{refusal:#}");
     stop(relay);
-    // What a crashed relay has posted for the others forbids no removal.
-    sql("INSERT INTO postrider.relay (outbox, group_name, relay, expires_at) VALUES ('outbox',
-        'postrider/postings/default/faults-1', '1 detail []', now() + interval '10 minutes')");
     sql("INSERT INTO postrider.dead_letter (outbox, consumer, partition, position, state, reason,
         attempts, appended_ms, payload, malformed) VALUES ('outbox', 'jsonl', '0/8',
         decode(repeat('01', 16), 'hex'), 'parked', '', 1, 0, '', 'damaged')");

@@ -230,6 +230,7 @@ fn a_consumer_that_is_no_sink_any_more_is_reported_and_can_be_removed() {
     assert!(status.contains("consumer \"jsonl\" is not a sink in postrider.toml"), "{status}");
     assert!(status.contains("sink \"other\" has no checkpoint yet"), "{status}");
 
+    home.postrider(&["config", "apply", "--yes"]).expect(0);
     let relay = home.start(&["run"]);
     relay.wait_for_line("consumer \"jsonl\" is not a sink in postrider.toml");
     relay.send_signal(Signal::TERM);

@@ -144,6 +144,14 @@ impl Endpoint {
         )
     }
 
+    /// Returns a sink whose address is the same for all endpoints, with this one as its proxy. So
+    /// the relays of one group can have different ways to one receiver.
+    pub(crate) fn describe_way(&self, name: &str) -> String {
+        let address = self.address.to_string();
+        self.describe_sink(name).replace(&address, "127.0.0.1:9")
+            + &format!("proxy = 'http://{address}'\n")
+    }
+
     pub(crate) fn set_answer(&self, answer: Answer) {
         *lock(&self.answer) = answer;
     }

@@ -11,8 +11,8 @@ use postrider_core::{
     Acquired, Advance, AttemptLog, BatchLimit, Checkpoint, Checkpoints, ConsumerName,
     ConsumerProgress, DeadLetter, DeadLetterFilter, DeadLetterHead, DeadLetterId, DeadLetterState,
     DeadLetters, GroupName, Heartbeat, HeldLease, History, HistoryRow, Key, LeaseInfo, Leases,
-    NewDeadLetter, PartitionId, Position, Pruned, PruningDelay, RelayId, Result, Retention,
-    RetentionPolicy, Successor, Tally,
+    NamedRecord, NamedRecords, NewDeadLetter, PartitionId, Position, Pruned, PruningDelay, RelayId,
+    Result, Retention, RetentionPolicy, Successor, Tally,
 };
 
 use super::Faulty;
@@ -122,12 +122,13 @@ impl<S: Checkpoints + ?Sized> Checkpoints for Faulty<S> {
         self.call_with_faults("reading progress", self.inner.progress()).await
     }
 
-    async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool> {
-        self.call_with_faults("removing a consumer", self.inner.remove_consumer(consumer)).await
-    }
-
-    async fn rename_consumer(&self, old: &ConsumerName, new: &ConsumerName) -> Result<()> {
-        self.call_with_faults("renaming a consumer", self.inner.rename_consumer(old, new)).await
+    async fn remove_consumer(
+        &self,
+        consumer: &ConsumerName,
+        idle: Option<&GroupName>,
+    ) -> Result<bool> {
+        self.call_with_faults("removing a consumer", self.inner.remove_consumer(consumer, idle))
+            .await
     }
 
     async fn advance_together(
@@ -305,5 +306,25 @@ impl<S: History + ?Sized> History for Faulty<S> {
 
     fn history_poll_interval(&self) -> Duration {
         self.inner.history_poll_interval()
+    }
+}
+
+#[async_trait]
+impl<S: NamedRecords + ?Sized> NamedRecords for Faulty<S> {
+    async fn read_records(&self, kind: &str) -> Result<Vec<NamedRecord>> {
+        self.call_with_faults("reading the records", self.inner.read_records(kind)).await
+    }
+
+    async fn write_record(&self, kind: &str, name: &str, version: u64, text: &str) -> Result<bool> {
+        self.call_with_faults(
+            "writing a record",
+            self.inner.write_record(kind, name, version, text),
+        )
+        .await
+    }
+
+    async fn delete_record(&self, kind: &str, name: &str, version: u64) -> Result<()> {
+        self.call_with_faults("deleting a record", self.inner.delete_record(kind, name, version))
+            .await
     }
 }

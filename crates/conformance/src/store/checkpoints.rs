@@ -12,7 +12,7 @@ use postrider_core::{
 
 use super::dead_letters::dead_letter;
 use super::{StoreHarness, TTL, acquire_lease, advance, append, partition, read_all};
-use crate::samples::{WHOLE, consumer, event, key};
+use crate::samples::{WHOLE, consumer, event, group, key};
 
 /// There is no checkpoint at first. Later it is where it was moved, and its tally adds up.
 pub async fn a_checkpoint_is_kept_with_its_tally<H: StoreHarness>() {
@@ -115,8 +115,8 @@ pub async fn a_removed_consumer_is_forgotten<H: StoreHarness>() {
         advance(&harness, &held, consumer, &record.position, 0).await;
     }
     store.release(&held).await.expect("released");
-    assert!(store.remove_consumer(&gone).await.expect("removed"), "it was known");
-    assert!(!store.remove_consumer(&gone).await.expect("answered"), "it is known no more");
+    assert!(store.remove_consumer(&gone, None).await.expect("removed"), "it was known");
+    assert!(!store.remove_consumer(&gone, None).await.expect("answered"), "it is known no more");
     assert_eq!(store.checkpoint(&gone, &only).await.expect("readable"), None);
     let left = store.list(&DeadLetterFilter::default(), None, 10).await.expect("listed");
     assert_eq!(left.iter().map(|letter| &letter.consumer).collect::<Vec<_>>(), [&stays]);
@@ -134,11 +134,14 @@ pub async fn a_consumer_at_work_is_not_removed<H: StoreHarness>() {
     let record = read_all(&*store, &only).await.remove(0);
     let held = acquire_lease(&harness, &only, "one", TTL).await;
     advance(&harness, &held, &sink, &record.position, 1).await;
-    let refused = store.remove_consumer(&sink).await.map_err(|error| error.kind());
+    let refused = store.remove_consumer(&sink, None).await.map_err(|error| error.kind());
     assert_eq!(refused, Err(ErrorKind::Transient));
     assert!(store.checkpoint(&sink, &only).await.expect("readable").is_some());
+    assert!(store.remove_consumer(&sink, Some(&group("others"))).await.is_err());
+    assert!(store.remove_consumer(&sink, Some(held.group())).await.expect("its relays are idle"));
+    advance(&harness, &held, &sink, &record.position, 1).await;
     store.release(&held).await.expect("released");
-    assert!(store.remove_consumer(&sink).await.expect("removed"));
+    assert!(store.remove_consumer(&sink, None).await.expect("removed"));
 }
 
 fn filter_by_key(text: &str) -> DeadLetterFilter {
@@ -216,32 +219,4 @@ pub async fn checkpoints_that_move_together_are_each_fenced<H: StoreHarness>() {
     let moved = store.advance_together(&sink, &to_round([2, 2, 0, 2])).await.unwrap_or_default();
     assert!(!moved.contains(&partition(2, 4)) && !moved.contains(&partition(3, 4)), "{moved:?}");
     expect_places([2, 2, 1, 1]).await;
-}
-
-/// The new name continues where the old one was, and its parked key stays blocked.
-pub async fn a_renamed_consumer_keeps_its_checkpoint_and_its_dead_letters<H: StoreHarness>() {
-    let harness = H::fresh(1).await;
-    append(&harness, &[event("a", 1), event("b", 2)]).await;
-    let store = harness.store();
-    let only = partition(0, 1);
-    let [old, new, other] = ["old", "new", "other"].map(consumer);
-    let records = read_all(&*store, &only).await;
-    let letters = [dead_letter(&records[0], DeadLetterState::Parked)];
-    let held = acquire_lease(&harness, &only, "one", TTL).await;
-    for consumer in [&old, &other] {
-        store.park(&held, consumer, &letters).await.expect("parked");
-        advance(&harness, &held, consumer, &records[1].position, 1).await;
-    }
-    store.rename_consumer(&old, &new).await.expect("renamed");
-    store.rename_consumer(&old, &new).await.expect("repeated");
-    assert_eq!(store.checkpoint(&old, &only).await.expect("readable"), None);
-    let kept = store.checkpoint(&new, &only).await.expect("readable").expect("kept");
-    assert_eq!((&kept.position, kept.published), (&records[1].position, 1));
-    let all = store.list(&DeadLetterFilter::default(), None, 10).await.expect("listed");
-    assert_eq!(Vec::from_iter(all.iter().map(|letter| &letter.consumer)), [&new, &other]);
-    assert_eq!(all[0].entry, all[1].entry);
-    let keys = [key("a"), key("b")];
-    assert_eq!(store.blocked_keys(&new, &only, &keys).await.expect("readable"), [key("a")]);
-    assert_eq!(store.park(&held, &new, &letters).await.expect("parked"), 0, "it is there already");
-    assert_eq!(store.park(&held, &old, &letters).await.expect("parked"), 1, "the name is free");
 }

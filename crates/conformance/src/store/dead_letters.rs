@@ -469,7 +469,7 @@ pub(super) async fn check_news<H: StoreHarness>() {
     let read_news = async || {
         let heartbeat = store.heartbeat(lease.group(), &[&lease], TTL).await.expect("renewed");
         let news = heartbeat.news.expect("it brings news");
-        (news.relays, news.requeued, news.history)
+        (news.relays, news.requeued, news.revision)
     };
     assert_eq!(read_news().await, (Vec::new(), false, Some(0)));
     let relays = store.join(lease.group(), lease.holder(), super::SHORT_TTL).await.expect("joined");

@@ -2,14 +2,11 @@
 //!
 //! Invariant: of two writers of one number, exactly one succeeds.
 
-use std::sync::Arc;
-
 use postrider_core::limits::{HISTORY_ENTRIES, MAX_HISTORY_ENTRY_BYTES};
-use postrider_core::{Action, Control, History, Leases, Timestamp};
-use tokio::task::JoinSet;
+use postrider_core::{History, Leases, Timestamp};
 
 use super::{StoreHarness, TTL, acquire_lease, partition};
-use crate::samples::{group, relay};
+use crate::samples::group;
 
 pub(super) async fn insert(history: &dyn History, number: u64, text: &str) -> bool {
     history.insert_row(number, text).await.expect("the store answers")
@@ -58,38 +55,6 @@ pub async fn only_the_newest_entries_are_kept<H: StoreHarness>() {
     assert_eq!(read_numbers(&*store, None, 10).await, [newest, 3]);
 }
 
-/// Writers that record at once get consecutive numbers, and the last entry has every control.
-pub async fn concurrent_records_lose_no_control<H: StoreHarness>() {
-    const WRITERS: u64 = 8;
-    let harness = H::fresh(1).await;
-    let history: Arc<dyn History> = harness.store();
-    let drain = |writer: u64| Control::Drain {
-        group: group("relays"),
-        relay: relay(&format!("relay-{writer}")),
-    };
-    let mut writers = JoinSet::new();
-    for writer in 0..WRITERS {
-        let history = Arc::clone(&history);
-        let control = drain(writer);
-        let [actor, verb, detail, reason] = ["ada", "drain", "", ""].map(str::to_owned);
-        let action = Action { actor, verb, detail, reason };
-        writers.spawn(async move {
-            history
-                .record(action, serde_json::Value::Null, &|_| false, &[control])
-                .await
-                .expect("recorded")
-        });
-    }
-    let mut numbers = writers.join_all().await;
-    numbers.sort_unstable();
-    assert_eq!(numbers, Vec::from_iter(1..=WRITERS));
-    let (newest, controls) = history.latest().await.expect("read");
-    assert_eq!(newest, WRITERS);
-    for writer in 0..WRITERS {
-        assert!(controls.iter().any(|active| active.control == drain(writer)), "{controls:?}");
-    }
-}
-
 /// An entry of [`MAX_HISTORY_ENTRY_BYTES`] keeps every character.
 pub async fn the_largest_entry_comes_back_whole<H: StoreHarness>() {
     let harness = H::fresh(1).await;
@@ -108,7 +73,7 @@ pub async fn a_heartbeat_reports_no_stale_number<H: StoreHarness>() {
     let held = acquire_lease(&harness, &partition(0, 1), "one", TTL).await;
     for newest in 0..3 {
         let beat = store.heartbeat(&group("relays"), &[&held], TTL).await.expect("renewed");
-        let reported = beat.news.and_then(|news| news.history);
+        let reported = beat.news.and_then(|news| news.revision);
         assert!(reported.is_none_or(|number| number == newest), "{reported:?} is not {newest}");
         assert!(insert(&*store, newest + 1, "{}").await);
         assert!(!insert(&*store, 1, "{}").await);

@@ -17,6 +17,7 @@ pub mod later;
 pub mod leases;
 pub mod partitions;
 pub mod rate;
+pub mod records;
 pub mod retention;
 
 use std::sync::Arc;
@@ -25,8 +26,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use postrider_core::{
     Acquired, BatchLimit, Checkpoints, ConsumerName, DeadLetters, DocumentStore, Entry, Error,
-    EventId, Feed, Handled, HeldLease, History, InboxOptions, Leases, NewEvent, PartitionId,
-    Position, Record, Result, Retention, Tally, Timestamp,
+    EventId, Feed, Handled, HeldLease, History, InboxOptions, Leases, NamedRecords, NewEvent,
+    PartitionId, Position, Record, Result, Retention, Tally, Timestamp,
 };
 
 use self::inbox::{Delivery, HandlerError};
@@ -98,6 +99,7 @@ pub trait StoreHarness: Sized + Send + Sync + 'static {
         + Checkpoints
         + DeadLetters
         + Retention
+        + NamedRecords
         + History
         + DocumentStore
         + 'static;
@@ -350,9 +352,13 @@ macro_rules! store_suite {
                 a_number_is_written_once
                 entries_come_newest_first_and_by_page
                 only_the_newest_entries_are_kept
-                concurrent_records_lose_no_control
                 the_largest_entry_comes_back_whole
                 a_heartbeat_reports_no_stale_number;
+            records:
+                a_record_changes_only_from_the_version_that_was_read
+                concurrent_changes_lose_no_control
+                the_largest_record_comes_back_whole
+                a_heartbeat_reports_each_change;
             fencing:
                 a_stale_lease_cannot_move_a_checkpoint
                 a_stale_lease_cannot_finish_a_partition
@@ -368,8 +374,7 @@ macro_rules! store_suite {
                 a_removed_consumer_is_forgotten
                 a_consumer_at_work_is_not_removed
                 filtered_events_are_counted_once_and_apart
-                checkpoints_that_move_together_are_each_fenced
-                a_renamed_consumer_keeps_its_checkpoint_and_its_dead_letters;
+                checkpoints_that_move_together_are_each_fenced;
             dead_letters:
                 a_letter_is_kept_whole
                 parking_again_adds_nothing

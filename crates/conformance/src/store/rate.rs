@@ -47,6 +47,6 @@ pub async fn an_idle_or_removed_consumer_starts_afresh<H: StoreHarness>() {
     let lease = acquire_lease(&harness, &partition(0, 1), "one", TTL).await;
     advance(&harness, &lease, &sink, &records[0].position, 1).await;
     store.release(&lease).await.expect("released");
-    assert!(store.remove_consumer(&sink).await.expect("removed"));
+    assert!(store.remove_consumer(&sink, None).await.expect("removed"));
     assert_eq!(reserve_hour(&*store, "sink", 10).await, 1);
 }

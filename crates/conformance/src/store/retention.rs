@@ -230,7 +230,7 @@ pub async fn a_removed_consumer_pins_nothing<H: StoreHarness>() {
     fixture.advance_consumer("live", if fixture.prunes_segments() { 12 } else { 11 }).await;
     fixture.advance_consumer("dead", 2).await;
     assert_eq!(fixture.prune(ALL).await.events, fixture.expected_pruned(2));
-    assert!(fixture.store.remove_consumer(&consumer("dead")).await.expect("removed"));
+    assert!(fixture.store.remove_consumer(&consumer("dead"), None).await.expect("removed"));
     let (events, left) = if fixture.prunes_segments() { (12, vec![]) } else { (9, vec![12]) };
     assert_eq!(fixture.prune(ALL).await.events, events);
     assert_eq!(fixture.read_remaining().await, left);

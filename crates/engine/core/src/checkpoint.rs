@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use crate::{ConsumerName, HeldLease, PartitionId, Position, Result, Successor, Timestamp};
+use crate::{
+    ConsumerName, GroupName, HeldLease, PartitionId, Position, Result, Successor, Timestamp,
+};
 
 /// What happened to the records between two checkpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -144,10 +146,11 @@ pub trait Checkpoints: Send + Sync {
     ///
     /// # Errors
     /// `Transient` while a relay holds a lease under which it recently moved the consumer's
-    /// checkpoint.
-    async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool>;
-
-    /// Gives the checkpoints and dead letters of `old` to `new`, which must have none. No relay may
-    /// deliver for either. A call that has failed can be repeated.
-    async fn rename_consumer(&self, old: &ConsumerName, new: &ConsumerName) -> Result<()>;
+    /// checkpoint. The leases of the group `idle` do not count, because the caller knows that none
+    /// of its relays has the consumer.
+    async fn remove_consumer(
+        &self,
+        consumer: &ConsumerName,
+        idle: Option<&GroupName>,
+    ) -> Result<bool>;
 }

@@ -58,7 +58,7 @@ crate::codes! {
             "later events with the same key wait, and the sink's checkpoint cannot advance"
             => "make the destination accept the event, or give it up with postrider skip";
         Optional Problem SINK_RENAMED "sink.renamed"
-            "checkpoints belong to a sink's name, so under a new name it starts anew"
+            "under a name that the database does not know, a sink would start anew"
             => "run postrider consumers rename before the relays get the new file";
         Progress Problem CONSUMER_STRAY "consumer.stray"
             "the outbox grows, because retention waits for every consumer"
@@ -74,8 +74,8 @@ crate::codes! {
             "paused events are not delivered, and cannot be pruned"
             or "when the pause is no longer needed, run postrider resume with the same flags";
         Progress Problem CONTROLS_READ "controls.read" "a relay cannot know what is paused"
-            => "use the Postrider version that wrote the reported history entry, or delete that \
-                entry";
+            => "use the Postrider version that wrote the reported record or entry, or restore it \
+                from a backup";
     }
     /// The codes of reaching a server.
     NETWORK {
@@ -174,10 +174,10 @@ crate::codes! {
             "a sink gets events only from the relays whose configuration includes it"
             => "give all relays the same file, then run postrider reload";
         Optional Problem RELAYS_DISAGREE "relays.disagree"
-            "each event goes only to the destinations of the relay that holds its partition"
-            => "a replay can send a receiver what it has missed; a second service needs a group \
-                of its own in [relay], and sink names of its own; otherwise give all relays one \
-                file, and run postrider reload";
+            "a sink gets events only through the relays whose file agrees with its record"
+            => "a second service needs a group of its own in [relay], and sink names of its own; \
+                otherwise run postrider config apply with the right file, and give it to all \
+                relays";
         Optional Note RELAYS_RELOAD "relays.reload"
             "the running relays use a different configuration than the file that was checked"
             => "run postrider reload, and restart the relays if the command asks for it";

@@ -24,6 +24,12 @@ pub enum Control {
         /// The partition to pause. `None` means every partition.
         partition: Option<PartitionId>,
     },
+    /// The sink is paused in this process, because its record has another destination, filter or
+    /// group than this process's file. No operator sets it, and it is never stored.
+    Hold {
+        /// The sink.
+        sink: ConsumerName,
+    },
     /// The key's events wait among the sink's dead letters, in order. Other keys are delivered.
     PauseKey {
         /// The sink.
@@ -67,8 +73,37 @@ pub enum Control {
 impl Control {
     /// Returns whether this control pauses `sink` in `partition`.
     pub fn is_pause_of(&self, sink: &ConsumerName, partition: &PartitionId) -> bool {
-        matches!(self, Self::Pause { sink: paused, partition: only }
-            if paused == sink && only.as_ref().is_none_or(|only| only == partition))
+        let is_whole = match self {
+            Self::Pause { partition: only, .. } => only.as_ref().is_none_or(|it| it == partition),
+            other => matches!(other, Self::Hold { .. }),
+        };
+        is_whole && self.sink() == Some(sink)
+    }
+
+    /// Returns the sink that the control applies to, if it has one.
+    pub fn sink(&self) -> Option<&ConsumerName> {
+        match self {
+            Self::Pause { sink, .. } | Self::Hold { sink } => Some(sink),
+            Self::PauseKey { sink, .. } | Self::Skip { sink, .. } => Some(sink),
+            Self::Drain { .. } | Self::Pin { .. } | Self::Reload { .. } => None,
+        }
+    }
+
+    pub(crate) fn sink_mut(&mut self) -> Option<&mut ConsumerName> {
+        match self {
+            Self::Pause { sink, .. } | Self::Hold { sink } => Some(sink),
+            Self::PauseKey { sink, .. } | Self::Skip { sink, .. } => Some(sink),
+            Self::Drain { .. } | Self::Pin { .. } | Self::Reload { .. } => None,
+        }
+    }
+
+    /// Returns the same control with its sink, if it has one, translated.
+    pub(crate) fn with_sink(&self, translate: impl FnOnce(&ConsumerName) -> ConsumerName) -> Self {
+        let mut control = self.clone();
+        if let Some(sink) = control.sink_mut() {
+            *sink = translate(sink);
+        }
+        control
     }
 }
 
@@ -76,7 +111,7 @@ impl fmt::Display for Control {
     /// Names what the control applies to, such as `sink orders, partition 3/8`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Pause { sink, partition: None } => write!(f, "sink {sink}"),
+            Self::Pause { sink, partition: None } | Self::Hold { sink } => write!(f, "sink {sink}"),
             Self::Pause { sink, partition: Some(partition) } => {
                 write!(f, "sink {sink}, partition {partition}")
             }

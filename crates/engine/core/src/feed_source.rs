@@ -113,6 +113,10 @@ impl<F: Feed + ?Sized + 'static> Source for FeedSource<F> {
         }))
     }
 
+    fn can_start_aside(&self) -> bool {
+        true
+    }
+
     fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
         self.feed.later_events()
     }

@@ -101,9 +101,10 @@ pub struct News {
     pub relays: Vec<RelayId>,
     /// Whether any consumer has a `Requeued` dead letter.
     pub requeued: bool,
-    /// The number of the history's newest entry, or 0 if the history is empty. `None` if the store
-    /// would need another request to read the number.
-    pub history: Option<u64>,
+    /// The number of the history's newest entry plus the version of the record
+    /// [`WANTED_KIND`](crate::WANTED_KIND), so it rises with each change of either. `None` if the
+    /// store would need another request to read it.
+    pub revision: Option<u64>,
 }
 
 /// The result of [`Leases::heartbeat`].

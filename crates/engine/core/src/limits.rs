@@ -48,7 +48,10 @@ const _: () = assert!(
 /// Entries that the history keeps; older ones are deleted.
 pub const HISTORY_ENTRIES: u64 = 10_000;
 
-/// Longest entry of the history with all controls in force, in bytes: some hundred paused keys.
+/// Longest named record, in bytes: some thousand paused keys or waiting skips.
+pub const MAX_RECORD_BYTES: usize = 1024 * 1024;
+
+/// Longest entry of the history, in bytes.
 pub const MAX_HISTORY_ENTRY_BYTES: usize = 128 * 1024;
 
 /// Longest actor, detail or reason in the history, in bytes of UTF-8.

@@ -1,12 +1,15 @@
-//! Everything that a relay keeps beside the events: leases, checkpoints, dead letters, retention
-//! and the history.
+//! Everything that a relay keeps beside the events: leases, checkpoints, dead letters, retention,
+//! named records and the history.
 //!
 //! Invariant: all parts use one database, because a lease fences the writes of checkpoints, dead
 //! letters and retention.
 
 use std::sync::Arc;
 
-use crate::{Checkpoints, DeadLetters, HeldLease, History, Leases, Result, Retention};
+use crate::{
+    Checkpoints, DeadLetters, HeldLease, History, Leases, NamedRecords, Result, Retention,
+    SinkNames,
+};
 
 /// The state of a relay, kept in the source's own database. Cloning shares the parts.
 ///
@@ -23,8 +26,12 @@ pub struct RelayStore {
     pub dead_letters: Arc<dyn DeadLetters>,
     /// Deletes old events.
     pub retention: Arc<dyn Retention>,
-    /// Holds the operators' controls, and who did what.
+    /// Holds the sinks, the operators' controls, and what relays report.
+    pub records: Arc<dyn NamedRecords>,
+    /// Tells who did what.
     pub history: Arc<dyn History>,
+    /// The names that this process gives the sinks.
+    pub names: SinkNames,
 }
 
 impl RelayStore {
@@ -40,7 +47,7 @@ impl RelayStore {
 
 impl<S> From<Arc<S>> for RelayStore
 where
-    S: Leases + Checkpoints + DeadLetters + Retention + History + 'static,
+    S: Leases + Checkpoints + DeadLetters + Retention + NamedRecords + History + 'static,
 {
     fn from(store: Arc<S>) -> Self {
         Self {
@@ -48,7 +55,9 @@ where
             checkpoints: store.clone(),
             dead_letters: store.clone(),
             retention: store.clone(),
+            records: store.clone(),
             history: store,
+            names: SinkNames::default(),
         }
     }
 }

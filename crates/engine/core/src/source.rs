@@ -73,6 +73,12 @@ pub trait Source: Send + Sync {
         from: StartFrom,
     ) -> Result<Box<dyn Reader>>;
 
+    /// Returns whether a process can save a consumer's start in a partition that another process
+    /// delivers. A log cannot, because it has one reader at a time.
+    fn can_start_aside(&self) -> bool {
+        false
+    }
+
     /// Returns the delayed events that wait to enter this source, if the source supports them.
     fn later_events(&self) -> Option<Arc<dyn LaterEvents>>;
 

@@ -25,6 +25,7 @@ use crate::leases::keeper::ActiveLease;
 use crate::options::{Keeper, RelayOptions};
 use crate::reading::{self, Page, ReaderHandle, ReaderTask};
 use crate::relay::run_group;
+use crate::start::Starter;
 use crate::status::{PipelineStatus, RelayStatus};
 use crate::store::ops::{STORE_BACKOFF, allow_retry};
 
@@ -156,6 +157,12 @@ struct SubscriptionWork {
 
 #[async_trait]
 impl Work for SubscriptionWork {
+    async fn save_starts(&self) -> Result<()> {
+        let (source, clock, holder) = (&*self.source, &*self.clock, &self.options.instance);
+        let starter = Starter { source, store: &self.store, clock, holder, idle_group: None };
+        starter.save(&self.options.name, &self.options.from).await
+    }
+
     fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
         self.source.later_events()
     }

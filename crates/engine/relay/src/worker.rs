@@ -27,6 +27,7 @@ use crate::options::RelayOptions;
 use crate::pipeline::{self, Exit, PipelineContext};
 use crate::shared::Budget;
 use crate::sinks::{SinkEntry, SinkList};
+use crate::start::Starter;
 use crate::status::RelayStatus;
 use crate::store::ops::StoreWriter;
 
@@ -107,6 +108,15 @@ impl RelayWork {
 
 #[async_trait]
 impl Work for RelayWork {
+    async fn save_starts(&self) -> Result<()> {
+        let (source, clock, holder) = (&*self.source, &*self.clock, &self.options.relay);
+        let starter = Starter { source, store: &self.store, clock, holder, idle_group: None };
+        for entry in self.list_sinks() {
+            starter.save(&entry.options.name, &entry.options.from).await?;
+        }
+        Ok(())
+    }
+
     async fn list_partitions(&self) -> Result<Vec<PartitionId>> {
         let mut all = Vec::new();
         for entry in self.list_sinks() {

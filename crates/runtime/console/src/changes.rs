@@ -8,6 +8,7 @@ use axum::http::StatusCode;
 use maud::{Markup, html};
 use postrider_core::{ConsumerName, Control, PartitionId, RelayId, pluralise};
 use postrider_host::control::Scope;
+use postrider_host::obedience::Obedience;
 
 use crate::call::{Call, refuse};
 use crate::html::{render_code, render_field, render_text};
@@ -193,6 +194,13 @@ fn describe_controls(call: &Call, verb: &str, controls: &[Control], undo: &str) 
     Outcome { message: format!("{verb}: {names}."), count: controls.len() as u64, undo }
 }
 
+fn add_obedience(outcome: &mut Outcome, obedience: &Obedience) {
+    if let Some(mut sentence) = obedience.describe() {
+        sentence[..1].make_ascii_uppercase();
+        outcome.message += &format!(" {sentence}.");
+    }
+}
+
 fn report(message: String, undo: Option<String>) -> Outcome {
     Outcome { message, count: 1, undo }
 }
@@ -202,7 +210,8 @@ async fn pause(call: &Call) -> Result<Outcome> {
     let scope = read_scope(call)?;
     // Offer no undo if one of these pauses is in force already, because resuming would end it too.
     let can_undo = !operator.list_controls().await?.iter().any(|old| scope.is_match(&old.control));
-    let outcome = describe_controls(call, "Paused", &operator.pause(&scope).await?, "/resume");
+    let mut outcome = describe_controls(call, "Paused", &operator.pause(&scope).await?, "/resume");
+    add_obedience(&mut outcome, &operator.wait_for_relays(false).await?);
     Ok(if can_undo { outcome } else { Outcome { undo: None, ..outcome } })
 }
 
@@ -216,6 +225,9 @@ async fn resume(call: &Call) -> Result<Outcome> {
         (operator.count_spared(&scope).await?, operator.resume(&scope).await?)
     };
     let mut outcome = describe_controls(call, "Resumed", &ended, "");
+    if !ended.is_empty() {
+        add_obedience(&mut outcome, &operator.wait_for_relays(true).await?);
+    }
     if spared > 0 {
         let pauses = pluralise(spared, "pause");
         outcome.message += &format!(" Left in force: {pauses} of keys or partitions.");

@@ -2,8 +2,8 @@
 
 use anyhow::Result;
 use postrider_core::{DeadLetterFilter, DeadLetterId, pluralise};
-use postrider_host::control::SettleAction;
 use postrider_host::error::SourceContext;
+use postrider_host::settle::SettleAction;
 
 use crate::call::Call;
 use crate::grouping::CHUNK;

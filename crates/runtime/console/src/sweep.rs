@@ -11,9 +11,9 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use postrider_adapter::text::format_duration;
 use postrider_core::{ConsumerName, DeadLetterHead, DeadLetterId};
-use postrider_host::control::SettleAction;
 use postrider_host::error::Usage;
 use postrider_host::fleet::{MemberSnapshot, MemberState};
+use postrider_host::settle::SettleAction;
 use tokio::time::{Instant, timeout};
 
 use crate::call::Call;

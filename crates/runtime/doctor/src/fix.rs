@@ -97,7 +97,7 @@ impl Fix {
         match self {
             Self::CreateFolder(path) => std::fs::create_dir(path)?,
             Self::RestrictFile(path) => platform::restrict_own_file(path)?,
-            Self::Init(_) => drop(run_bounded(config.source.open(SchemaOnOpen::Migrate)).await?),
+            Self::Init(_) => drop(run_bounded(config.open(SchemaOnOpen::Migrate)).await?),
         }
         Ok(())
     }

@@ -63,7 +63,7 @@ pub async fn examine_shared(
         && scope.sink.is_none()
     {
         let mut checklist = Checklist::new("control database", &[]);
-        match run_bounded(control.source.open(SchemaOnOpen::Require)).await {
+        match run_bounded(control.open(SchemaOnOpen::Require)).await {
             Ok(opened) => {
                 checklist.record(codes::SOURCE_OPEN, None);
                 let examine = relays::examine_fleet_relays(&mut checklist, &opened, fleet);

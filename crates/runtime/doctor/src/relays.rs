@@ -46,7 +46,7 @@ pub(crate) async fn examine_relays(
     if live.is_empty() {
         return Ok(failing);
     }
-    let setups = Setups::read(opened, &config.group, false).await?;
+    let setups = Setups::read(&opened.store, &config.group).await?;
     if setups.live.len() < live.len() {
         let reason =
             "cannot compare the relays: some have not recorded their version and configuration";
@@ -85,7 +85,7 @@ pub(crate) async fn examine_fleet_relays(
     fleet: &FleetTemplate,
 ) -> Result<()> {
     let group = Placement::name_group(&fleet.template.group, fleet.settings.slots)?;
-    compare_setups(checklist, &Setups::read(control, &group, false).await?, &fleet.template);
+    compare_setups(checklist, &Setups::read(&control.store, &group).await?, &fleet.template);
     Ok(())
 }
 

@@ -24,7 +24,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) async fn list_topics(config: &Config, sink: &SinkConfig) -> Vec<Topic> {
     if is_varying(sink)
         && let Ok(Ok(opened)) =
-            tokio::time::timeout(OPEN_TIMEOUT, config.source.open(SchemaOnOpen::Require)).await
+            tokio::time::timeout(OPEN_TIMEOUT, config.open(SchemaOnOpen::Require)).await
     {
         return read_topics(&opened, sink).await;
     }

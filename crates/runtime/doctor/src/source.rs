@@ -37,7 +37,7 @@ pub(crate) async fn examine_source(
     if !adapter.examine(examination, &mut checklist).await {
         return checklist;
     }
-    let opened = run_bounded(config.source.open(SchemaOnOpen::Require)).await;
+    let opened = run_bounded(config.open(SchemaOnOpen::Require)).await;
     let Some(opened) = checklist.record_step(Step::Open, codes::SOURCE_OPEN, opened) else {
         return checklist;
     };

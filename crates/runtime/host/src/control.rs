@@ -6,18 +6,16 @@
 use anyhow::{Context, Result};
 use postrider_adapter::OpenSource;
 use postrider_core::{
-    Action, ActiveControl, ConsumerName, Control, DeadLetterFilter, DeadLetterState, Key, Notice,
-    PartitionId, RelayId, codes,
+    Action, ActiveControl, ConsumerName, Control, DeadLetterFilter, DeadLetterState, Key,
+    PartitionId, RelayId, pluralise,
 };
-use serde_json::Value as Json;
 
+use crate::bulletin::list_running;
 use crate::config::Config;
 use crate::error::{SourceContext, Usage};
 use crate::history_format::format_tables_suffix;
-use crate::reason::quote_word;
-use crate::rename::{is_rename_begun, is_rename_guard};
-pub use crate::settle::SettleAction;
-use crate::settle::describe_dead_letters;
+pub use crate::pauses::{describe_pause, split_pause};
+use crate::skip_state::list_spent;
 pub use crate::unreadable::Unreadable;
 
 /// The most parked dead letters of one key that a resume reads. A pause parks one for each sink.
@@ -76,11 +74,7 @@ impl<'a> Operator<'a> {
     /// Pauses everything in `scope`, and returns the controls that were set.
     pub async fn pause(&self, scope: &Scope) -> Result<Vec<Control>> {
         let controls = self.plan_pause(scope).await?;
-        // An operator's pause must outlast that of an unfinished rename, so it takes its place.
-        let mut begun = self.list_controls().await?;
-        begun.retain(|active| is_rename_begun(active) && controls.contains(&active.control));
-        let is_replaced = |control: &Control| begun.iter().any(|it| it.control == *control);
-        self.change("pause", describe_all(&controls), &is_replaced, &controls).await?;
+        self.change("pause", describe_all(&controls), &|_| false, &controls).await?;
         Ok(controls)
     }
 
@@ -109,10 +103,7 @@ impl<'a> Operator<'a> {
 
     /// Returns the pauses that [`resume_all`](Self::resume_all) would remove.
     pub async fn plan_resume_all(&self, scope: &Scope) -> Result<Vec<Control>> {
-        let mut controls = self.list_controls().await?;
-        // Under its former name, a renamed sink would send all events again.
-        controls.retain(|it| scope.sink.is_some() || !(is_rename_guard(it) || is_rename_begun(it)));
-        let controls = controls.into_iter().map(|active| active.control);
+        let controls = self.list_controls().await?.into_iter().map(|active| active.control);
         Ok(controls.filter(|control| scope.contains(control)).collect())
     }
 
@@ -170,17 +161,6 @@ impl<'a> Operator<'a> {
             }
         }
         Ok(ended)
-    }
-
-    /// Deletes a consumer's checkpoints, dead letters and skips. Returns whether it existed.
-    pub async fn remove_consumer(&self, name: &ConsumerName) -> Result<bool> {
-        let removed = self.opened.store.checkpoints.remove_consumer(name).await;
-        let is_found = removed.source_context("remove the consumer")?;
-        if is_found {
-            let is_own = |one: &Control| matches!(one, Control::Skip { sink, .. } if sink == name);
-            self.record_or_log("remove", format!("consumer {name}"), Json::Null, &is_own).await;
-        }
-        Ok(is_found)
     }
 
     /// Makes a relay hand over its partitions. Returns the number of live relays that are not
@@ -259,20 +239,8 @@ impl<'a> Operator<'a> {
     /// Records an action that is done already. A failure to record cannot undo the action, so the
     /// failure is only logged.
     pub async fn record_done(&self, verb: &str, detail: String) {
-        self.record_or_log(verb, detail, Json::Null, &|_| false).await;
-    }
-
-    /// Writes an entry with facts that other relays read, and ends the controls that `remove`
-    /// selects. A failure is only logged.
-    pub(crate) async fn record_or_log(
-        &self,
-        verb: &str,
-        detail: String,
-        facts: Json,
-        remove: &(dyn Fn(&Control) -> bool + Sync),
-    ) {
-        let (history, action) = (&self.opened.store.history, self.describe_action(verb, detail));
-        if let Err(error) = history.record(action, facts, remove, &[]).await {
+        let action = self.describe_action(verb, detail);
+        if let Err(error) = self.opened.store.record(&action, &|_| false, &[]).await {
             tracing::warn!(
                 event = "history_write_failed",
                 verb,
@@ -284,7 +252,7 @@ impl<'a> Operator<'a> {
 
     /// Returns the controls in force.
     pub async fn list_controls(&self) -> Result<Vec<ActiveControl>> {
-        Ok(self.opened.store.history.latest().await.source_context("read the controls")?.1)
+        self.opened.store.read_controls().await.source_context("read the controls")
     }
 
     fn build_drain(&self, relay: &RelayId) -> Control {
@@ -330,11 +298,10 @@ impl<'a> Operator<'a> {
     ) -> Result<u64> {
         // Skips that are done make room for new controls.
         let old = if add.is_empty() { Vec::new() } else { self.list_controls().await? };
-        let spent = crate::skip::list_spent(self.opened, &old).await;
+        let spent = list_spent(self.opened, &old).await;
         let remove = |control: &Control| remove(control) || spent.contains(control);
         let action = self.describe_action(verb, detail);
-        let recorded = self.opened.store.history.record(action, Json::Null, &remove, add).await;
-        recorded.source_context("write the history")
+        self.opened.store.record(&action, &remove, add).await.source_context("record the change")
     }
 
     pub(crate) fn describe_action(&self, verb: &str, detail: String) -> Action {
@@ -384,7 +351,7 @@ impl<'a> Operator<'a> {
 
     /// Returns the live relays, if `relay` is one of them.
     async fn check_relay(&self, relay: &RelayId) -> Result<Vec<RelayId>> {
-        let live = crate::health::list_running(self.opened, &self.config.group).await;
+        let live = list_running(&self.opened.store, &self.config.group).await;
         let live = Vec::from_iter(live.context("list the relays")?);
         if live.contains(relay) { Ok(live) } else { refuse_unknown("running relay", relay, &live) }
     }
@@ -395,45 +362,16 @@ pub fn read_host_name() -> String {
     crate::platform::read_host_name().chars().filter(|c| !c.is_control()).take(64).collect()
 }
 
-/// Describes an active pause, and how to end it. `selection` is [`Config::format_selection`].
-pub fn describe_pause(active: &ActiveControl, selection: &str) -> Option<Notice> {
-    let control = &active.control;
-    let (sink, partition, key) = split_pause(control)?;
-    let origin = active.describe_origin();
-    let remedy = if is_rename_guard(active) {
-        format!(
-            "give it its new name in the file; for a new sink of this name, postrider resume \
-             --sink NAME{selection} ends the pause"
-        )
-    } else if is_rename_begun(active) {
-        "if the rename was interrupted, run the same postrider consumers rename again".to_owned()
-    } else {
-        let parts = [
-            ("sink", Some(sink.as_str())),
-            ("partition", partition.map(PartitionId::as_str)),
-            ("key", key.map(Key::as_str)),
-        ];
-        let flags = parts.into_iter().filter_map(|(name, value)| {
-            // After a space, a value that begins with a hyphen would be read as a flag.
-            let separator = if value?.starts_with('-') { '=' } else { ' ' };
-            Some(format!(" --{name}{separator}{}", quote_word(value?)))
-        });
-        format!("postrider resume{}{selection} ends the pause", String::from_iter(flags))
-    };
-    let notice = codes::CONTROLS_PAUSED.notice(format!("{control} was paused {origin}"));
-    Some(notice.with_remedy(remedy))
-}
-
-/// The sink, the partition and the key that a pause names.
-type Paused<'a> = (&'a ConsumerName, Option<&'a PartitionId>, Option<&'a Key>);
-
-/// Returns what `control` pauses, if it is a pause.
-pub fn split_pause(control: &Control) -> Option<Paused<'_>> {
-    match control {
-        Control::Pause { sink, partition } => Some((sink, partition.as_ref(), None)),
-        Control::PauseKey { sink, key } => Some((sink, None, Some(key))),
-        _ => None,
-    }
+pub(crate) fn describe_dead_letters(count: u64, filter: &DeadLetterFilter) -> String {
+    let ids = filter.ids.iter().map(|id| id.get().to_string()).collect::<Vec<_>>();
+    let parts = [
+        Some(pluralise(count, "dead letter")),
+        filter.consumer.as_ref().map(|sink| format!("sink {sink}")),
+        filter.key.as_ref().map(|key| format!("key {key:?}")),
+        filter.state.map(|state| format!("state {}", state.as_str())),
+        (!ids.is_empty()).then(|| format!("id {}", ids.join(" "))),
+    ];
+    parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
 fn describe_all(controls: &[Control]) -> String {

@@ -62,3 +62,8 @@ pub fn to_notice(error: &anyhow::Error) -> Notice {
 pub fn find_code(error: &anyhow::Error) -> Option<&'static Code> {
     error.chain().find_map(|cause| cause.downcast_ref::<Error>()?.code())
 }
+
+/// Logs a notice with its code.
+pub(crate) fn log_notice(notice: &Notice) {
+    tracing::warn!(event = "check_failed", code = notice.code_id(), "{notice}");
+}

@@ -47,10 +47,10 @@ use postrider_core::Clock;
 use postrider_relay::SystemClock;
 use tokio_util::sync::CancellationToken;
 
+use crate::error::log_notice;
 use crate::health;
 use crate::progress::describe_idle_filters;
 use crate::running::RunningRelay;
-use crate::start::log_notice;
 
 /// How often the database is asked for lag; counting a long backlog is not free.
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);

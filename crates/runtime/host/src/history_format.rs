@@ -6,11 +6,14 @@
 use std::fmt;
 
 use postrider_core::HistoryEntry;
+use serde::{Deserialize, Serialize};
 
 use crate::config::Config;
 
 /// The verb of a relay's first entry in the history.
 pub(crate) const STARTED: &str = "start";
+/// The verb of a start that was refused because of its file.
+pub(crate) const REFUSED: &str = "start refused";
 /// The history's verb for a reload that applied the whole file.
 pub const RELOADED: &str = "reloaded";
 /// The history's verb for a reload that could not apply some changes, such as those that need a
@@ -20,6 +23,7 @@ pub(crate) const RELOADED_PARTLY: &str = "reloaded partly";
 pub(crate) const RELOAD_FAILED: &str = "reload failed";
 
 /// What a relay runs, stored as `version V, configuration C`.
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub struct RelaySetup {
     /// The program's version, with its commit if that is known.
     pub version: String,
@@ -34,6 +38,13 @@ impl fmt::Display for RelaySetup {
 }
 
 impl RelaySetup {
+    pub(crate) fn of(config: &Config) -> Self {
+        Self {
+            version: crate::build::describe_version(),
+            fingerprint: config.compute_fingerprint(),
+        }
+    }
+
     /// Parses the text that `Display` writes.
     pub fn parse(text: &str) -> Option<Self> {
         let (version, hash) = text.strip_prefix("version ")?.split_once(", configuration ")?;
@@ -44,15 +55,7 @@ impl RelaySetup {
 /// Returns the history's `detail` text for a relay's start or reload: the [`RelaySetup`], then each
 /// note after `; `.
 pub(crate) fn format_detail(config: &Config, notes: &[String]) -> String {
-    let version = crate::build::describe_version();
-    let setup = RelaySetup { version, fingerprint: config.compute_fingerprint() };
-    [&[setup.to_string()], notes].concat().join("; ")
-}
-
-/// Returns `version V, configuration C` from the history entry of a relay's start or reload.
-pub fn find_setup(entry: &HistoryEntry) -> Option<&str> {
-    let has_setup = [STARTED, RELOADED, RELOADED_PARTLY].contains(&entry.action.verb.as_str());
-    if has_setup { entry.action.detail.split(';').next() } else { None }
+    [&[RelaySetup::of(config).to_string()], notes].concat().join("; ")
 }
 
 /// Returns the end of a reload request's `detail` text in the history: a hash of the

@@ -5,36 +5,41 @@
 //! This crate loads the file, delivers, obeys controls, reloads and reports readiness. It knows no
 //! adapter by name, prints nothing and handles no signal.
 
+mod admission;
 pub mod build;
 mod bulletin;
 pub mod config;
+pub mod consumers;
 pub mod control;
 pub mod destinations;
 pub mod error;
-pub mod first_checkpoints;
 pub mod fleet;
 mod gauges;
 mod handle;
 pub mod health;
 mod history_format;
 mod local_metrics;
+pub mod obedience;
 pub mod owner;
 pub mod partitions;
+mod pauses;
 pub mod plan;
 mod platform;
+mod presence;
 pub mod progress;
 mod reason;
 pub mod reload;
-pub mod rename;
 pub mod replay;
 mod route;
 mod running;
 pub mod serve;
-mod settle;
+pub mod settle;
 pub mod setups;
 pub mod skip;
+mod skip_state;
 pub mod stand_in;
 mod start;
+pub mod starts;
 pub mod tls;
 mod unreadable;
 

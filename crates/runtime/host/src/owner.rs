@@ -193,7 +193,7 @@ pub async fn check_before_init(config: &Config) -> Result<()> {
     if config.source.adapter.has_outbox() {
         return Ok(());
     }
-    let Ok(opened) = config.source.open(SchemaOnOpen::Require).await else { return Ok(()) };
+    let Ok(opened) = config.open(SchemaOnOpen::Require).await else { return Ok(()) };
     check(&opened, config).await.with_context(|| NotReady(format!("use {}", opened.shown)))
 }
 
@@ -205,7 +205,7 @@ pub async fn check_before_init(config: &Config) -> Result<()> {
 pub async fn claim(opened: &OpenSource, config: &Config, is_contested: bool) -> Result<()> {
     let claim = async {
         if config.member().is_some()
-            && opened.store.history.latest().await.is_ok_and(|(_, all)| all.iter().any(is_removal))
+            && opened.store.read_controls().await.is_ok_and(|all| all.iter().any(is_removal))
         {
             let member = config.format_selection();
             let remedy = format!("to keep it, run postrider resume --relay {REMOVAL}{member}");

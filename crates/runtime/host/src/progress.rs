@@ -16,10 +16,9 @@ use postrider_core::{
 use postrider_relay::{STALL_AFTER, SystemClock};
 
 use crate::config::Config;
-use crate::control::describe_pause;
 use crate::error::SourceContext;
 use crate::partitions::{Standing, read_standing};
-use crate::rename::{is_half_renamed, is_leftover};
+use crate::pauses::describe_pause;
 use crate::setups::Setups;
 
 /// A consumer with pending events whose checkpoint has not moved for this long is stuck or dead.
@@ -213,7 +212,7 @@ impl Progress {
         let filtered = filtered.source_context("read checkpoints")?;
         let later = count_later(opened).await;
         let any_parked = is_any_parked(opened).await.source_context("read dead letters")?;
-        let (_, controls) = opened.store.history.latest().await.source_context("read controls")?;
+        let controls = opened.store.read_controls().await.source_context("read controls")?;
         let relays = opened.store.leases.relays(&group).await.source_context("list relays")?;
         let now = SystemClock.now();
         Ok((
@@ -253,7 +252,7 @@ impl Progress {
         if self.relays.is_empty() && !has_strays {
             return Setups::default();
         }
-        Setups::read(opened, &self.group, has_strays).await.unwrap_or_default()
+        Setups::read(&opened.store, &self.group).await.unwrap_or_default()
     }
 
     /// Returns the warnings, one sentence each, with the remedy. The sinks in `failing` get no
@@ -265,7 +264,7 @@ impl Progress {
         setups: &Setups,
     ) -> Vec<Notice> {
         let selection = config.format_selection();
-        let controls = || self.controls.iter().filter(|it| !is_leftover(it, config));
+        let controls = || self.controls.iter();
         let mut warnings =
             Vec::from_iter(controls().filter_map(|it| describe_pause(it, &selection)));
         warnings.extend(controls().filter_map(|it| self.describe_drain(it, &selection)));
@@ -282,15 +281,13 @@ impl Progress {
             );
         }
         warnings.extend(setups.find_lasting_conflict(self.now));
-        let is_renamed = |name| is_half_renamed(name, &self.controls, config);
         for name in totals.keys() {
             let is_missing = !config.sinks.is_empty() && !config.has_consumer(name);
-            if is_missing && !setups.is_run_elsewhere(name) && !is_renamed(name) {
+            if is_missing && setups.find_runner(name).is_none() {
                 warnings.push(describe_stray(name, &totals, config));
             }
         }
-        let is_explained =
-            |name| failing.contains(name) || self.is_paused_where_pending(name) || is_renamed(name);
+        let is_explained = |name| failing.contains(name) || self.is_paused_where_pending(name);
         for (name, total) in totals.iter().filter(|(name, _)| !is_explained(name)) {
             let stale = self.describe_stale(name, total, config);
             warnings.extend(stale.or_else(|| self.describe_stall(name, config)));
@@ -300,7 +297,7 @@ impl Progress {
             warnings.extend(stray.or_else(|| self.describe_late_reader(name, config)));
         }
         for sink in &config.sinks {
-            if !totals.contains_key(&sink.options.name) && !is_renamed(&sink.options.name) {
+            if !totals.contains_key(&sink.options.name) {
                 let name = sink.options.name.as_str();
                 warnings.push(codes::CONSUMER_NEW.notice(format!(
                     "sink {name:?} has no checkpoint yet, because it has never run"

@@ -7,26 +7,27 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use postrider_adapter::{STORED_KEYS, Tables};
-use postrider_core::{ActiveControl, Control, ErrorKind, GroupName};
+use postrider_core::{ActiveControl, Control, GroupName, SinkMark};
 use postrider_relay::RelaySinks;
 use postrider_settings::Problems;
 use tokio::sync::{Notify, watch};
 
+use crate::admission::admit;
 use crate::config::{Config, OpenSink};
 use crate::control::Operator;
 use crate::history_format::{
     RELOAD_FAILED, RELOADED_PARTLY, STARTED, format_detail, has_same_tables,
 };
-pub use crate::history_format::{RELOADED, RelaySetup, find_setup, format_request_reason};
-use crate::plan::{Plan, find_bad_start};
-use crate::rename::find_unfinished;
+pub use crate::history_format::{RELOADED, RelaySetup, format_request_reason};
+use crate::plan::Plan;
+use crate::presence::SharedPresence;
 use crate::running::RunningRelay;
-use crate::setups::format_facts;
 use crate::start::{Observer, RouteOptions};
+use crate::starts;
 
 /// The timeout for writing a history entry. A database that hangs must not delay the next reload.
 pub(crate) const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a reload waits to learn what the new sinks will do.
+/// How long a reload waits for what it can do without, because the database may be down.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often the file is checked for edits. This is long enough that an operator usually reloads
@@ -42,6 +43,7 @@ pub(crate) struct Reloader {
     /// The running sinks, in the order of the configuration's sinks.
     pub(crate) sinks: Vec<OpenSink>,
     pub(crate) observer: Arc<dyn Observer>,
+    pub(crate) presence: SharedPresence,
 }
 
 impl Reloader {
@@ -50,8 +52,8 @@ impl Reloader {
         let group = self.config.borrow().group.clone();
         let mut controls = self.running.status.watch_controls();
         if !self.options.is_member {
-            let detail = format_detail(&self.config.borrow(), &[]);
-            self.record(STARTED, detail, String::new()).await;
+            let config = self.config.borrow().clone();
+            record_start(&self.running, &config).await;
         }
         loop {
             let is_new = |all: &Arc<[ActiveControl]>| {
@@ -83,9 +85,7 @@ impl Reloader {
         // The readers of `[serve]` change only at a restart, so the new sinks' names are checked
         // against the running readers.
         Problems::check(&merged.file, merged.check_consumer_names())?;
-        self.check_starts(&merged).await?;
         let (sinks, mut changes) = self.select_sinks(&old, &merged, built);
-        let plan = self.read_plan(&old, &merged).await;
         let opened = Arc::clone(&self.running.opened);
         let tables = if source.kind == old.source.kind { opened.tables.as_deref() } else { None };
         let is_changed = !old.list_source_changes(&merged.source).is_empty();
@@ -111,12 +111,14 @@ impl Reloader {
                 left_out.push(error);
             }
         }
-        if let Err(error) = self.handle.replace(sinks.clone()).await {
-            if is_changed && let Some(tables) = tables {
-                tables.replace(&old.source.section).await?;
-            }
-            return Err(error).context("apply the new [[sink]] settings");
+        let replaced = self.replace_sinks(&old, &merged, sinks.clone()).await;
+        if replaced.is_err()
+            && is_changed
+            && let Some(tables) = tables
+        {
+            tables.replace(&old.source.section).await?;
         }
+        let plan = replaced.context("apply the new [[sink]] settings")?;
         self.sinks = sinks;
         if merged.log.level != old.log.level {
             self.observer.set_level(&merged.log.level);
@@ -139,31 +141,44 @@ impl Reloader {
         Ok((verb, format_detail(&self.config.borrow(), &notes)))
     }
 
-    /// Refuses a new sink that could never start, or whose checkpoints still have its former name.
-    /// A reload must work while the database is down, so a failed check refuses nothing.
-    async fn check_starts(&self, new: &Config) -> Result<()> {
-        let opened = &self.running.opened;
-        let finding = async {
-            match find_unfinished(&opened.store.history.latest().await?.1, new) {
-                None => find_bad_start(opened, new).await,
-                found => Ok(found),
-            }
+    /// Gets the new file admitted, and lets its sinks take over. Returns what they will do.
+    async fn replace_sinks(
+        &self,
+        old: &Config,
+        new: &Config,
+        sinks: Vec<OpenSink>,
+    ) -> Result<Option<Plan>> {
+        let RunningRelay { opened, status, id, .. } = &self.running;
+        let mut presence = self.presence.lock().await;
+        let (before, after) = (old.mark_sinks(), new.mark_sinks());
+        let is_kept = |it: &SinkMark| {
+            before.iter().any(|old| old.name == it.name && old.find_split(it).is_none())
         };
-        match tokio::time::timeout(PLAN_TIMEOUT, finding).await {
-            Ok(Ok(Some(notice))) => Err(notice.to_error(ErrorKind::Permanent).into()),
-            _ => Ok(()),
+        let mut recorded = Some(before.clone());
+        if before.len() == after.len() && after.iter().all(is_kept) {
+            // The events go where they went, so a new secret works even while the database is down.
+            let _ = tokio::time::timeout(PLAN_TIMEOUT, admit(opened, new, &mut presence)).await;
+            presence.record.wish = None;
+            presence.renew(RelaySetup::of(new));
+        } else {
+            recorded = admit(opened, new, &mut presence).await?.before;
+            let added = new.sinks.iter().filter(|it| old.find_options(&it.options.name).is_none());
+            if let Err(error) = starts::save(opened, &Vec::from_iter(added), id, None).await {
+                let _ = admit(opened, old, &mut presence).await;
+                return Err(error.into());
+            }
         }
-    }
-
-    /// Finds out what the new sinks will do. A reload must work while the database is down, so it
-    /// can do without.
-    async fn read_plan(&self, old: &Config, new: &Config) -> Option<Plan> {
-        let before = old.mark_sinks();
-        if before == new.mark_sinks() {
-            return None;
+        // A sink under a new name must know its pauses before it starts.
+        status.refresh_controls();
+        let mut plan = None;
+        if before != after {
+            let reading = Plan::read_changes(opened, new, recorded);
+            plan = tokio::time::timeout(PLAN_TIMEOUT, reading).await.ok().and_then(Result::ok);
         }
-        let plan = Plan::read_changes(&self.running.opened, new, Some(before));
-        tokio::time::timeout(PLAN_TIMEOUT, plan).await.ok()?.ok()
+        self.handle.replace(sinks).await?;
+        opened.store.names.pin(presence.record.sinks.clone(), Some(presence.admitted));
+        status.refresh_controls();
+        Ok(plan)
     }
 
     /// Reads the file and builds its sinks, on a thread that may block.
@@ -236,18 +251,13 @@ impl Reloader {
 
 async fn record(relay: &RunningRelay, config: &Config, verb: &str, detail: String, reason: String) {
     let operator = Operator { opened: &relay.opened, config, actor: relay.id.to_string(), reason };
-    let record = operator.record_or_log(verb, detail, format_facts(config), &|_| false);
+    let record = operator.record_done(verb, detail);
     // A timeout is ignored, because the relay itself reports a database that does not answer.
     let _ = tokio::time::timeout(RECORD_TIMEOUT, record).await;
 }
 
-/// Records the start of a single run if its sinks are not the recorded ones, so that a plan knows
-/// them. An entry for every run would soon push all others out of the history.
-pub(crate) async fn record_single_run(relay: &RunningRelay, config: &Config) {
-    let recorded = relay.setups.borrow().find_sinks();
-    if config.member().is_none() && recorded != Some(config.mark_sinks()) {
-        record(relay, config, STARTED, format_detail(config, &[]), String::new()).await;
-    }
+pub(crate) async fn record_start(relay: &RunningRelay, config: &Config) {
+    record(relay, config, STARTED, format_detail(config, &[]), String::new()).await;
 }
 
 /// Logs a failed reload, and returns the verb and the detail for the history.

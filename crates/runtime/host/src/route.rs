@@ -13,24 +13,25 @@ use futures_util::future::{OptionFuture, join_all};
 use postrider_adapter::{Kinds, OpenSource};
 use postrider_relay::{OnceReport, Relay, Remaining, Shared};
 use postrider_settings::Lookup;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::config::{self, Config, MAX_NAME_BYTES, OpenSink, Requirement};
-use crate::error::{NotReady, Usage, find_code, to_notice};
+use crate::error::{NotReady, Usage, find_code, log_notice, to_notice};
 use crate::gauges::watch_progress;
 use crate::handle::RouteHandle;
 use crate::health::reach::SinkProbes;
 use crate::health::{self, discards, reports};
-use crate::local_metrics::capture;
-use crate::reload::{Reloader, find_request, record_single_run, watch_file};
+use crate::local_metrics::{LocalMetrics, capture};
+use crate::presence::confirm_changes;
+use crate::reload::{Reloader, find_request, record_start, watch_file};
 use crate::running::{RunningRelay, StartResult};
 use crate::serve;
 use crate::start::{
-    Observer, RouteOptions, build_relay, check_sinks, log_notice, log_start, open, open_source,
-    wait_for_source,
+    Observer, RouteOptions, build_relay, check_sinks, log_start, open, open_source,
+    wait_for_admission, wait_for_source,
 };
 
 /// How long a woken member waits before it counts its backlog. It has few connections, and delivery
@@ -162,28 +163,38 @@ impl Route {
         }
         let report = |notice| started.send_modify(|started| *started = Err(notice));
         let opening = async {
-            match prepared.unwrap_or_default() {
-                (_, Some(opened)) => Ok(opened),
-                _ if options.wait => Ok(wait_for_source(&config, &options, &report).await),
-                _ => open_source(&config, &options).await,
-            }
+            let opened = match prepared.unwrap_or_default() {
+                (_, Some(opened)) => opened,
+                _ if options.wait => wait_for_source(&config, &options, &report).await,
+                _ => open_source(&config, &options).await?,
+            };
+            serve::register(&config, &opened).await?;
+            let relay = build_relay(&config, &opened, &sinks, &options)?;
+            let admitted =
+                wait_for_admission(&opened, &config, (&options, relay.id()), &report).await?;
+            anyhow::Ok((opened, relay, admitted))
         };
         let Some(opened) = stop.run_until_cancelled(opening.boxed()).await else {
             let cause = started.borrow().clone().err().map(String::from);
             let text = "the run had to end before the source was ready".to_owned();
             return Err(anyhow::Error::msg(cause.unwrap_or_default()).context(NotReady(text)));
         };
-        let opened = opened?;
-        serve::register(&config, &opened).await?;
-        let relay = build_relay(&config, &opened, &sinks, &options)?;
+        let (opened, relay, (presence, admitted)) = opened?;
         let running = RunningRelay::new(&relay, Arc::new(opened), config.route());
+        let presence = Arc::new(Mutex::new(presence));
         let mut tasks = JoinSet::new();
-        log_start(&config, &running, &mut tasks).await;
-        record_single_run(&running, &config).await;
+        tasks.spawn(confirm_changes(Arc::clone(&presence), relay.status()));
+        log_start(&config, &running, admitted.before, &mut tasks).await;
+        // An entry for every run would soon push all others out of the history.
+        if admitted.has_changed && config.member().is_none() {
+            record_start(&running, &config).await;
+        }
         started.send_modify(|started| *started = Ok(running));
         check_sinks(&sinks, &mut tasks);
         let run = relay.run_once(stop);
         let result = run.boxed().await.context("deliver events");
+        tasks.shutdown().await;
+        presence.lock().await.withdraw().await;
         report("the route has stopped".to_owned().into());
         result.inspect(log_report)
     }
@@ -203,16 +214,17 @@ impl Route {
             },
         };
         let relay = build_relay(&config, &opened, &sinks, &options)?;
-        let mut feed = JoinSet::new();
-        if let Some((serving, listener)) = config.serve.as_ref().zip(feed_listener) {
-            // Readers get their own connections, so that they can't slow the relay's calls. The
-            // server opens before the relay runs, so that retention waits for new readers.
-            let server = serve::open(serving, &open(&config).await?).await?;
-            feed.spawn(listener.serve(server, stop.clone()));
-        }
+        let feed = start_feed(&config, feed_listener, &stop).await?;
+        let admission = wait_for_admission(&opened, &config, (&options, relay.id()), &report);
+        let Some(admitted) = stop.run_until_cancelled(admission.boxed()).await else {
+            return Ok(());
+        };
+        let (presence, admitted) = admitted?;
+        let presence = Arc::new(Mutex::new(presence));
         let running = RunningRelay::new(&relay, Arc::new(opened), config.route());
         started.send_modify(|started| *started = Ok(running.clone()));
         let mut tasks = JoinSet::new();
+        tasks.spawn(confirm_changes(Arc::clone(&presence), relay.status()));
         let RouteOptions { is_member, metrics, .. } = options.clone();
         let idle_poll = running.opened.store.leases.idle_poll_interval(config.relay.lease_ttl);
         // A fleet's relays share the failures of their members in the control database instead.
@@ -221,29 +233,28 @@ impl Route {
             check_sinks(&sinks, &mut tasks);
         } else {
             let probes = SinkProbes::start(relay.status(), relay.sinks());
-            let (group, config) = (config.group.clone(), current.subscribe());
+            let config = current.subscribe();
             let share = reports::share(running.clone(), probes, config, idle_poll, stop.clone());
             sharing.spawn(share.in_current_span());
-            tasks.spawn(discards::share(running.clone(), group));
-            tasks.spawn(health::watch_setups(route.clone(), running.clone()));
-            tasks.spawn(health::watch_source(running.clone(), idle_poll));
-            tasks.spawn(capture(metrics.clone(), health::export(route, running.clone()).boxed()));
+            watch_health(route, &running, (idle_poll, metrics.clone()), &mut tasks);
         }
-        // If reading the history fails, an old request looks new and causes one needless reload.
-        let (_, controls) = running.opened.store.history.latest().await.unwrap_or_default();
+        // If reading the controls fails, an old request looks new and causes one needless reload.
+        let controls = running.opened.store.read_controls().await.unwrap_or_default();
         let handled = find_request(&controls, &config.group).unwrap_or(0);
         let mut counting = watch_progress(running.clone(), idle_poll, stop.clone()).boxed();
         if is_member {
             counting = tokio::time::sleep(COUNT_AFTER_WAKE).then(|()| counting).boxed();
         } else {
-            log_start(&config, &running, &mut tasks).await;
+            log_start(&config, &running, admitted.before, &mut tasks).await;
         }
         tasks.spawn(capture(metrics.clone(), counting).in_current_span());
         if running.opened.tables.is_some() && !is_member {
             tasks.spawn(watch_file(current.subscribe()).in_current_span());
         }
         let handle = relay.sinks();
-        let reloader = Reloader { running, config: current, options, handle, sinks, observer };
+        let own = Arc::clone(&presence);
+        let reloader =
+            Reloader { running, config: current, options, handle, sinks, observer, presence: own };
         tasks.spawn(capture(metrics, reloader.run(reload, handled).boxed()).in_current_span());
         let result = if is_member {
             relay.run(stop.clone()).await.context("deliver events")
@@ -254,8 +265,38 @@ impl Route {
         feed.join_all().await;
         sharing.join_all().await;
         tasks.shutdown().await;
+        presence.lock().await.withdraw().await;
         result
     }
+}
+
+/// Starts the feed's server, if the route has one. It opens before the relay runs, so that
+/// retention waits for new readers.
+async fn start_feed(
+    config: &Config,
+    listener: Option<serve::Listener>,
+    stop: &CancellationToken,
+) -> Result<JoinSet<()>> {
+    let mut feed = JoinSet::new();
+    if let Some((serving, listener)) = config.serve.as_ref().zip(listener) {
+        // Readers get their own connections, so that they can't slow the relay's calls.
+        let server = serve::open(serving, &open(config).await?).await?;
+        feed.spawn(listener.serve(server, stop.clone()));
+    }
+    Ok(feed)
+}
+
+/// Starts the tasks that keep a route's health up to date.
+fn watch_health(
+    route: RouteHandle,
+    running: &RunningRelay,
+    (idle_poll, metrics): (Duration, Option<Arc<LocalMetrics>>),
+    tasks: &mut JoinSet<()>,
+) {
+    tasks.spawn(discards::share(running.clone(), route.config.borrow().group.clone()));
+    tasks.spawn(health::watch_setups(route.clone(), running.clone()));
+    tasks.spawn(health::watch_source(running.clone(), idle_poll));
+    tasks.spawn(capture(metrics, health::export(route, running.clone()).boxed()));
 }
 
 /// Runs routes until `stop` completes. The routes share one thread for their leases, and their

@@ -1,9 +1,9 @@
 //! Requeues, skips and drops dead letters for an operator, and says what such a change leaves out.
 
 use anyhow::Result;
-use postrider_core::{DeadLetterFilter, DeadLetterState, Notice, pluralise};
+use postrider_core::{DeadLetterFilter, DeadLetterState, Notice};
 
-use crate::control::{Operator, Scope, describe_pause, split_pause};
+use crate::control::{Operator, Scope, describe_dead_letters, describe_pause, split_pause};
 use crate::error::SourceContext;
 use crate::unreadable::Unreadable;
 
@@ -122,16 +122,4 @@ impl Operator<'_> {
             Unreadable::find(&*self.opened.store.dead_letters, &settle.narrow(filter)).await;
         found.source_context("look for unreadable dead letters")
     }
-}
-
-pub(crate) fn describe_dead_letters(count: u64, filter: &DeadLetterFilter) -> String {
-    let ids = filter.ids.iter().map(|id| id.get().to_string()).collect::<Vec<_>>();
-    let parts = [
-        Some(pluralise(count, "dead letter")),
-        filter.consumer.as_ref().map(|sink| format!("sink {sink}")),
-        filter.key.as_ref().map(|key| format!("key {key:?}")),
-        filter.state.map(|state| format!("state {}", state.as_str())),
-        (!ids.is_empty()).then(|| format!("id {}", ids.join(" "))),
-    ];
-    parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }

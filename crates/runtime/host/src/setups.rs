@@ -1,206 +1,178 @@
-//! What relays have recorded in the history about their sinks, and where live relays conflict.
+//! What the live relays run, and where that differs from what is wanted.
 //!
-//! Invariant: nothing here writes. A relay whose entry in the history has no sinks conflicts with
-//! none.
+//! Invariant: nothing here writes. A live relay without a record, such as a fleet's member or a
+//! program's relay, is taken to run the recorded sinks of its group.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use postrider_adapter::OpenSource;
-use postrider_core::{ConsumerName, GroupName, Notice, RelayId, Result, Timestamp, codes};
+use postrider_core::{
+    BoundSink, ConsumerName, GroupName, NamedRecord, Notice, RelayStore, Result, SinkMark,
+    SinkNames, Timestamp, Wanted, codes,
+};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value as Json, json};
 
-use crate::config::{Config, SinkMark};
-use crate::history_format::{RelaySetup, find_setup};
+use crate::bulletin::list_running;
+use crate::history_format::RelaySetup;
 
-/// The history is searched in at most `PAGES` pages of `PAGE` entries.
-const PAGES: usize = 20;
-const PAGE: usize = 50;
+/// The kind of the relays' records. It is a stored format.
+pub(crate) const KIND: &str = "relay";
 /// A roll-out counts as finished when no relay has started or reloaded for this long. The Helm
 /// chart starts one about every minute.
 const ROLL_OUT_STEP: Duration = Duration::from_secs(120);
 
-/// What a relay adds to the entry of its start or reload. The fields are a stored format.
-#[derive(Serialize, Deserialize)]
-struct Facts {
-    group: GroupName,
-    sinks: Vec<SinkMark>,
-}
-
-pub(crate) fn format_facts(config: &Config) -> Json {
-    json!(Facts { group: config.group.clone(), sinks: config.mark_sinks() })
-}
-
-/// A relay's newest start or reload.
+/// What a relay says about itself. The fields are a stored format.
+#[derive(Clone, Serialize, Deserialize)]
 pub struct Record {
     /// The relay's id.
     pub relay: String,
     /// Its version and fingerprint.
     pub setup: RelaySetup,
-    at: Timestamp,
-    facts: Option<Facts>,
+    pub(crate) group: GroupName,
+    /// When it has started or reloaded, in milliseconds of its own clock.
+    pub(crate) since_ms: u64,
+    pub(crate) lease_ttl: Duration,
+    pub(crate) sinks: Vec<BoundSink>,
+    /// The sinks of a reload that waits for the other relays to agree.
+    pub(crate) wish: Option<Vec<BoundSink>>,
+    /// The version of what is wanted that the relay has carried out.
+    pub(crate) obeyed: u64,
 }
 
 impl Record {
-    fn list_sinks(&self) -> &[SinkMark] {
-        self.facts.as_ref().map_or(&[], |facts| &facts.sinks)
+    pub(crate) fn new(relay: String, group: &GroupName) -> Self {
+        let (setup, since_ms, lease_ttl, sinks, wish, obeyed) = Default::default();
+        Self { relay, setup, group: group.clone(), since_ms, lease_ttl, sinks, wish, obeyed }
     }
 
-    fn has_sink(&self, name: &ConsumerName) -> bool {
-        self.list_sinks().iter().any(|sink| sink.name == *name)
+    /// Returns how the relay runs the sink with this identity.
+    pub(crate) fn find(&self, id: &ConsumerName) -> Option<&SinkMark> {
+        self.sinks.iter().find(|sink| sink.id == *id).map(|sink| &sink.mark)
+    }
+
+    /// Returns how the relay would like to run that sink.
+    pub(crate) fn find_wish(&self, id: &ConsumerName) -> Option<&SinkMark> {
+        let sinks = self.wish.as_ref().unwrap_or(&self.sinks);
+        sinks.iter().find(|sink| sink.id == *id).map(|sink| &sink.mark)
     }
 }
 
-/// The records that concern a group. Each list has the newest first.
+/// The live relays of an outbox, as one group sees them.
 #[derive(Default)]
 pub struct Setups {
-    /// The group's live relays, as far as the recent history has them.
+    /// The group's live relays that have a record.
     pub live: Vec<Record>,
-    /// The group's newest relay that is not live.
-    stopped: Option<Record>,
-    /// The live relays of other groups.
-    others: Vec<Record>,
+    /// Those of other groups.
+    pub(crate) others: Vec<Record>,
+    /// The live relays without a record.
+    pub(crate) silent: Vec<Record>,
+    /// The records of relays that have crashed.
+    pub(crate) dead: Vec<NamedRecord>,
+    pub(crate) wanted: Wanted,
+    names: SinkNames,
 }
 
 impl Setups {
-    /// Reads the records of a group. The search ends when it has all live relays, unless it must
-    /// find the relays that run consumers of `other_groups`.
+    /// Reads the records of all live relays.
     ///
     /// # Errors
     /// When the database fails.
-    pub async fn read(opened: &OpenSource, group: &GroupName, other_groups: bool) -> Result<Self> {
-        let store = &opened.store;
-        let mut members = BTreeMap::from([(group.clone(), store.leases.relays(group).await?)]);
-        let is_among = |relay: &str, all: &[RelayId]| all.iter().any(|it| it.as_str() == relay);
-        let mut setups = Self::default();
-        let mut seen = BTreeSet::new();
-        let mut before = None;
-        for _ in 0..PAGES {
-            let entries = store.history.list(before, PAGE).await?;
-            before = entries.last().map(|entry| entry.number);
-            for entry in &entries {
-                let Some(setup) = find_setup(entry).and_then(RelaySetup::parse) else { continue };
-                let relay = entry.action.actor.clone();
-                if !seen.insert(relay.clone()) {
-                    continue;
-                }
-                let facts = Facts::deserialize(&entry.facts).ok();
-                let of = facts.as_ref().map_or(group, |facts| &facts.group).clone();
-                if !members.contains_key(&of) {
-                    members.insert(of.clone(), store.leases.relays(&of).await?);
-                }
-                let is_live = is_among(&relay, &members[&of]);
-                let record = Record { relay, setup, at: entry.at, facts };
-                match (of == *group, is_live) {
-                    (true, true) => setups.live.push(record),
-                    (true, false) => drop(setups.stopped.get_or_insert(record)),
-                    (false, true) => setups.others.push(record),
-                    (false, false) => {}
+    pub async fn read(store: &RelayStore, group: &GroupName) -> Result<Self> {
+        Self::read_beside(store, group, store.read_wanted().await?).await
+    }
+
+    /// A relay writes its own record before it changes `wanted`. So whoever reads in this order
+    /// sees the relay that has made each change.
+    pub(crate) async fn read_beside(
+        store: &RelayStore,
+        group: &GroupName,
+        wanted: Wanted,
+    ) -> Result<Self> {
+        let parse = |row: NamedRecord| Some((serde_json::from_str::<Record>(&row.text).ok()?, row));
+        let records =
+            Vec::from_iter(store.records.read_records(KIND).await?.into_iter().filter_map(parse));
+        let marks = wanted.sinks.iter().filter_map(|sink| sink.mark.as_ref());
+        let mut groups = BTreeSet::from_iter(marks.map(|mark| &mark.group).chain([group]));
+        groups.extend(records.iter().map(|(record, _)| &record.group));
+        let mut setups = Self { names: store.names.clone(), ..Self::default() };
+        for of in groups {
+            let mut running =
+                BTreeSet::from_iter(list_running(store, of).await?.iter().map(ToString::to_string));
+            for (record, row) in records.iter().filter(|(record, _)| record.group == *of) {
+                // A relay that has just been admitted has not joined its group yet.
+                match running.remove(&record.relay) || row.age < record.lease_ttl {
+                    true if of == group => setups.live.push(record.clone()),
+                    true => setups.others.push(record.clone()),
+                    false => setups.dead.push(row.clone()),
                 }
             }
-            let has_all = setups.live.len() == members[group].len() && setups.newest().is_some();
-            if entries.len() < PAGE || (has_all && !other_groups) {
-                break;
-            }
+            let in_use = wanted.sinks.iter().filter(|sink| !sink.is_retired);
+            let sinks = in_use
+                .filter_map(|it| Some(BoundSink { id: it.id.clone(), mark: it.mark.clone()? }));
+            let sinks = Vec::from_iter(sinks.filter(|sink| sink.mark.group == *of));
+            let assume = |relay| Record { sinks: sinks.clone(), ..Record::new(relay, of) };
+            setups.silent.extend(running.into_iter().map(assume));
         }
-        Ok(setups)
+        Ok(Self { wanted, ..setups })
     }
 
-    fn newest(&self) -> Option<&Record> {
-        self.live.first().or(self.stopped.as_ref())
+    /// Lists the live relays of all groups.
+    pub(crate) fn list_all(&self) -> impl Iterator<Item = &Record> + Clone {
+        self.live.iter().chain(&self.others).chain(&self.silent)
     }
 
-    /// Returns the sinks that the group runs, or ran last. `None` if its relay has recorded none.
-    pub(crate) fn find_sinks(&self) -> Option<Vec<SinkMark>> {
-        Some(self.newest()?.facts.as_ref()?.sinks.clone())
+    pub(crate) fn leave_out(&mut self, relay: &str) {
+        for list in [&mut self.live, &mut self.others, &mut self.silent] {
+            list.retain(|record| record.relay != relay);
+        }
     }
 
-    pub(crate) fn has_other_groups(&self) -> bool {
-        !self.others.is_empty()
+    /// Returns a live relay of any group that has the sink of this name.
+    pub(crate) fn find_runner(&self, name: &ConsumerName) -> Option<&Record> {
+        let id = self.names.to_id(name);
+        self.list_all().find(|record| record.find(&id).is_some())
     }
 
-    /// Returns the live relay of another group that has a sink of this name.
-    pub(crate) fn find_other_group(&self, name: &ConsumerName) -> Option<(&str, &GroupName)> {
-        let record = self.others.iter().find(|record| record.has_sink(name))?;
-        Some((&record.relay, &record.facts.as_ref()?.group))
-    }
-
-    /// Returns whether a live relay of any group has a sink of this name.
-    pub(crate) fn is_run_elsewhere(&self, name: &ConsumerName) -> bool {
-        self.live.iter().chain(&self.others).any(|record| record.has_sink(name))
-    }
-
-    /// Describes two live relays that split the events of a sink between different receivers.
+    /// Describes a relay that holds back a sink's events, because its file is another.
     pub(crate) fn find_conflict(&self) -> Option<Notice> {
-        let known = Vec::from_iter(self.live.iter().filter(|record| record.facts.is_some()));
-        let (first, rest) = known.split_first()?;
-        let in_group =
-            rest.iter().find_map(|other| compare(first, other).or(compare(other, first)));
-        let across_groups = || {
-            first.list_sinks().iter().find_map(|SinkMark { name, .. }| {
-                let (relay, group) = self.find_other_group(name)?;
-                Some(report(format!(
-                    "relay {} shares the checkpoints of sink {name} with relay {relay} of group \
-                     {group}",
-                    first.relay
-                )))
-            })
-        };
-        in_group.or_else(across_groups)
+        let mut pairs =
+            self.wanted.sinks.iter().flat_map(|it| self.live.iter().map(move |one| (it, one)));
+        let problem = pairs.find_map(|(sink, one)| {
+            let (relay, name) = (&one.relay, &sink.name);
+            let recorded = sink.mark.as_ref()?;
+            if let Some(own) = one.find(&sink.id) {
+                let what = own.find_split(recorded)?;
+                return Some(format!(
+                    "relay {relay} does not deliver sink {name}, because its file has another \
+                     {what} than the sink's record"
+                ));
+            }
+            let other = &self.live.iter().find(|other| other.find(&sink.id).is_some())?.relay;
+            Some(format!(
+                "relay {other} has sink {name} and relay {relay} has not, so that sink's events \
+                 wait in the partitions of the latter"
+            ))
+        })?;
+        Some(codes::RELAYS_DISAGREE.notice(problem).with_remedy(
+            "give all relays one file, and run postrider config apply and postrider reload with it",
+        ))
     }
 
-    /// Returns whether two live relays split the events of a sink.
+    /// Returns whether a relay holds back a sink's events, because its file is another.
     pub fn has_conflict(&self) -> bool {
         self.find_conflict().is_some()
     }
 
     /// Returns a conflict that a roll-out no longer explains.
     pub(crate) fn find_lasting_conflict(&self, now: Timestamp) -> Option<Notice> {
-        let conflict = self.find_conflict()?;
-        (now.since(self.live[0].at) >= ROLL_OUT_STEP).then_some(conflict)
+        let newest = self.live.iter().map(|record| record.since_ms).max()?;
+        self.find_conflict().filter(|_| now.since(Timestamp::from_millis(newest)) >= ROLL_OUT_STEP)
     }
 
     /// Describes a conflict that may still end with a roll-out.
     pub fn describe_fresh_conflict(&self, now: Timestamp) -> Option<Notice> {
-        if self.find_lasting_conflict(now).is_some() {
-            return None;
-        }
-        Some(
-            self.find_conflict()?
-                .map_problem(|text| format!("{text}, unless a roll-out ends this")),
-        )
+        let conflict =
+            self.find_conflict().filter(|_| self.find_lasting_conflict(now).is_none())?;
+        Some(conflict.map_problem(|text| format!("{text}, unless a roll-out ends this")))
     }
-}
-
-fn report(problem: String) -> Notice {
-    codes::RELAYS_DISAGREE.notice(problem).with_remedy(codes::RELAYS_DISAGREE.remedy)
-}
-
-/// Describes a sink of `one` that `other` lacks, or feeds in another way.
-fn compare(one: &Record, other: &Record) -> Option<Notice> {
-    let (first, second) = (&one.relay, &other.relay);
-    one.list_sinks().iter().find_map(|sink| {
-        let name = &sink.name;
-        let Some(twin) = other.list_sinks().iter().find(|twin| twin.name == *name) else {
-            // These events only wait, so a replay would repeat them among newer ones.
-            let notice = report(format!(
-                "relay {first} has sink {name} and relay {second} has not, so that sink gets no \
-                 events from the partitions of the latter"
-            ));
-            return Some(notice.with_remedy(
-                "a second service needs a group of its own in [relay]; otherwise give all relays \
-                 one file, and run postrider reload",
-            ));
-        };
-        let differs = [
-            ("destinations, so each gets", twin.receiver != sink.receiver),
-            ("filters, so each applies to", twin.filter != sink.filter),
-        ];
-        let (what, _) = differs.into_iter().find(|(_, differs)| *differs)?;
-        Some(report(format!(
-            "relays {first} and {second} give sink {name} different {what} only a part of the \
-             events"
-        )))
-    })
 }

@@ -69,6 +69,6 @@ impl StandIn {
 
     /// Removes this temporary consumer's checkpoints, so that they do not hold back later pruning.
     pub async fn remove(&self) -> Result<()> {
-        self.store.checkpoints.remove_consumer(&self.name).await.map(drop)
+        self.store.checkpoints.remove_consumer(&self.name, None).await.map(drop)
     }
 }

@@ -9,24 +9,31 @@ use futures_util::FutureExt;
 use postrider_adapter::OpenSource;
 use postrider_core::{
     Backoff, Clock, ErrorKind, Notice, RelayId, RetentionPolicy, Retry, SchemaOnOpen, Sink,
+    SinkMark, codes,
 };
 use postrider_relay::{DeliveryLog, Relay, RelayOptions, Retain, Shared, SystemClock};
 use tokio::task::JoinSet;
 use tracing::Instrument;
 
+use crate::admission::{Admitted, admit};
 use crate::config::{Config, OpenSink};
-use crate::control::read_host_name;
-use crate::error::{NotReady, Usage, to_notice};
+use crate::control::{Operator, read_host_name};
+use crate::error::{NotReady, SourceContext, Usage, log_notice, to_notice};
 use crate::health::{reach, shorten_advice};
+use crate::history_format::{REFUSED, format_detail};
 use crate::local_metrics::LocalMetrics;
 use crate::owner;
 use crate::plan::Plan;
+use crate::presence::Presence;
 use crate::running::RunningRelay;
 
 /// How long delivery waits for the first lines of the log.
 const MAX_START_DELAY: Duration = Duration::from_secs(3);
 /// The backoff between attempts to open the source, with `--wait`.
 const OPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
+
+/// How many entries of the history are searched for an equal refusal.
+const RECENT_ENTRIES: usize = 20;
 
 /// The options of a route that do not come from its configuration file.
 #[derive(Clone, Default)]
@@ -110,18 +117,18 @@ pub async fn open_with(config: &Config, schema: SchemaOnOpen) -> Result<OpenSour
 pub async fn open_unchecked(config: &Config, schema: SchemaOnOpen) -> Result<OpenSource> {
     let source = &config.source;
     let shown = source.adapter.describe(&source.section);
-    source.open(schema).await.with_context(|| NotReady(format!("open {shown}")))
-}
-
-/// Logs a notice with its code.
-pub(crate) fn log_notice(notice: &Notice) {
-    tracing::warn!(event = "check_failed", code = notice.code_id(), "{notice}");
+    config.open(schema).await.with_context(|| NotReady(format!("open {shown}")))
 }
 
 /// Logs what needs attention, and then what the relay delivers. If the database is slow to count,
 /// one of `tasks` logs what needs attention later.
-pub(crate) async fn log_start(config: &Config, relay: &RunningRelay, tasks: &mut JoinSet<()>) {
-    let mut logging = Box::pin(log_findings(config.clone(), relay.clone()));
+pub(crate) async fn log_start(
+    config: &Config,
+    relay: &RunningRelay,
+    before: Option<Vec<SinkMark>>,
+    tasks: &mut JoinSet<()>,
+) {
+    let mut logging = Box::pin(log_findings(config.clone(), relay.clone(), before));
     if tokio::time::timeout(MAX_START_DELAY, &mut logging).await.is_err() {
         tasks.spawn(logging.in_current_span());
     }
@@ -136,9 +143,9 @@ pub(crate) async fn log_start(config: &Config, relay: &RunningRelay, tasks: &mut
     );
 }
 
-async fn log_findings(config: Config, relay: RunningRelay) {
+async fn log_findings(config: Config, relay: RunningRelay, before: Option<Vec<SinkMark>>) {
     let opened = &relay.opened;
-    match Plan::read_changes(opened, &config, None).await {
+    match Plan::read_changes(opened, &config, before).await {
         Ok(plan) => {
             plan.log();
             relay.setups.send_replace(Arc::new(plan.setups));
@@ -186,6 +193,45 @@ pub(crate) async fn wait_for_source(
         report(error.to_notice());
         let wait = retry.record_failure(&error, SystemClock.elapsed());
         tokio::time::sleep(wait).await;
+    }
+}
+
+/// Asks for the relay's admission. It tries again after a passing failure, and with `--wait` also
+/// after a refusal, which an operator can end. A member is started again by its fleet instead.
+pub(crate) async fn wait_for_admission(
+    opened: &OpenSource,
+    config: &Config,
+    (options, relay): (&RouteOptions, &RelayId),
+    report: &(dyn Fn(Notice) + Sync),
+) -> Result<(Presence, Admitted)> {
+    let mut presence = Presence::new(&opened.store, relay, &config.group);
+    presence.is_member = options.is_member;
+    let mut retry = Retry::new("database access", OPEN_BACKOFF);
+    let mut refusals = Retry::new("starting the relay", OPEN_BACKOFF);
+    loop {
+        let error = match admit(opened, config, &mut presence).await {
+            Ok(admitted) => {
+                retry.record_success();
+                return Ok((presence, admitted));
+            }
+            Err(error) => error,
+        };
+        if [Some(codes::RELAYS_DISAGREE), Some(codes::SINK_RENAMED)].contains(&error.code()) {
+            let operator =
+                Operator { opened, config, actor: relay.to_string(), reason: String::new() };
+            let detail = format_detail(config, &[error.problem().to_owned()]);
+            // A relay that is restarted again and again must not fill the history.
+            let recent = opened.store.history.list(None, RECENT_ENTRIES).await.unwrap_or_default();
+            if recent.iter().all(|entry| entry.action.detail != detail) {
+                operator.record_done(REFUSED, detail).await;
+            }
+        }
+        if options.is_member || !(options.wait || error.is_retryable()) {
+            return Err(error).source_context("start the relay");
+        }
+        report(error.to_notice());
+        let retry = if error.is_retryable() { &mut retry } else { &mut refusals };
+        tokio::time::sleep(retry.record_failure(&error, SystemClock.elapsed())).await;
     }
 }
 

@@ -11,8 +11,8 @@ use futures_util::future::BoxFuture;
 use postrider_core::store::Advice;
 use postrider_core::{
     Advance, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Duty, DutyTurn, Error, Feed,
-    HeldLease, LaterEvents, PartitionId, Position, Pruned, Reader, RelayStore, Result, Retention,
-    RetentionPolicy, Source, StartFrom, Successor, Tally, lock,
+    GroupName, HeldLease, LaterEvents, PartitionId, Position, Pruned, Reader, RelayStore, Result,
+    Retention, RetentionPolicy, Source, StartFrom, Successor, Tally, lock,
 };
 use postrider_postgres_replication::Walsender;
 use postrider_postgres_session::log::{
@@ -453,7 +453,11 @@ impl Checkpoints for PostgresChanges {
 
     /// Also drops the consumer's slot. The row that names the slot is deleted last, so a call can
     /// be repeated.
-    async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool> {
+    async fn remove_consumer(
+        &self,
+        consumer: &ConsumerName,
+        idle: Option<&GroupName>,
+    ) -> Result<bool> {
         let store = &self.shared.store;
         let slot = checkpoints::load(store, consumer).await?.slot;
         // Store the edition first, because this sink's state may be the only evidence of the
@@ -464,7 +468,7 @@ impl Checkpoints for PostgresChanges {
             Err(error) if error.is_retryable() => return Err(error),
             Err(_) => {}
         }
-        let was_known = self.store().remove_consumer(consumer).await?;
+        let was_known = self.store().remove_consumer(consumer, idle).await?;
         if let Some(slot) = &slot
             && !matches!(read_slot_state(store.connections(), slot).await?, SlotState::Foreign(_))
         {
@@ -473,11 +477,6 @@ impl Checkpoints for PostgresChanges {
         keys::clear(store, consumer, None, None).await?;
         store.query("remove the consumer", FORGET, &[(&consumer.as_str(), Type::TEXT)]).await?;
         Ok(was_known || slot.is_some())
-    }
-
-    /// The consumer's slot and the state of its tables are stored under its name, and do not move.
-    async fn rename_consumer(&self, _: &ConsumerName, _: &ConsumerName) -> Result<()> {
-        Err(Error::unsupported("this source cannot rename a consumer").with_remedy("keep its name"))
     }
 }
 

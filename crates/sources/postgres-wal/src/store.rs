@@ -7,8 +7,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use postrider_core::{
     Advance, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, DeadLetterId, Error,
-    HeldLease, PartitionId, Position, Pruned, PruningDelay, RelayStore, Result, Retention,
-    RetentionPolicy, Successor, Tally,
+    GroupName, HeldLease, PartitionId, Position, Pruned, PruningDelay, RelayStore, Result,
+    Retention, RetentionPolicy, Successor, Tally,
 };
 use postrider_postgres_session::log::WalPosition;
 use tokio::time::{sleep, timeout};
@@ -128,15 +128,13 @@ impl Checkpoints for PostgresWal {
 
     /// Also removes the consumer from the mirrors, or its next start would continue from the
     /// checkpoint that they hold.
-    async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool> {
-        let known = self.store().remove_consumer(consumer).await?;
+    async fn remove_consumer(
+        &self,
+        consumer: &ConsumerName,
+        idle: Option<&GroupName>,
+    ) -> Result<bool> {
+        let known = self.store().remove_consumer(consumer, idle).await?;
         Ok(self.mirrors.forget(&self.wal, consumer).await? || known)
-    }
-
-    /// The mirrors get the new name with its next checkpoint.
-    async fn rename_consumer(&self, old: &ConsumerName, new: &ConsumerName) -> Result<()> {
-        self.mirrors.forget(&self.wal, old).await?;
-        self.store().rename_consumer(old, new).await
     }
 }
 

@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use postrider_core::store::{moved_back_error, still_active_error};
 use postrider_core::{
-    Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Error, HeldLease, Notice, PartitionId,
-    Position, Result, Successor, Tally,
+    Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Error, GroupName, HeldLease, Notice,
+    PartitionId, Position, Result, Successor, Tally,
 };
 
 use crate::CosmosStore;
@@ -222,12 +222,17 @@ impl Checkpoints for CosmosStore {
         Ok(all.into_iter().map(|(progress, _)| progress).collect())
     }
 
-    async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool> {
+    async fn remove_consumer(
+        &self,
+        consumer: &ConsumerName,
+        idle: Option<&GroupName>,
+    ) -> Result<bool> {
         let control = &self.inner.control;
         let found = list_checkpoints(control, Some(consumer)).await?;
         for checkpoint in &found {
             let Some(group) = &checkpoint.body.group else { continue };
-            if self.is_lease_alive(group, &checkpoint.body.partition).await? {
+            let is_idle = idle.is_some_and(|idle| idle.as_str() == group);
+            if !is_idle && self.is_lease_alive(group, &checkpoint.body.partition).await? {
                 return Err(still_active_error(consumer.as_str(), &checkpoint.body.partition));
             }
         }
@@ -254,23 +259,5 @@ impl Checkpoints for CosmosStore {
             "another process updated consumer {consumer} during its removal"
         ))
         .with_remedy("stop its relays first"))
-    }
-
-    /// The checkpoints move last, so that an interrupted call still finds the consumer.
-    async fn rename_consumer(&self, old: &ConsumerName, new: &ConsumerName) -> Result<()> {
-        let control = &self.inner.control;
-        self.rename_dead_letters(old, new).await?;
-        for chunk in list_checkpoints(control, Some(old)).await?.chunks(MAX_BATCH_OPERATIONS / 2) {
-            let mut writes = Vec::new();
-            for Versioned { body, etag, .. } in chunk {
-                let checkpoint = CheckpointDocument { consumer: new.to_string(), ..body.clone() };
-                writes.push(CheckpointUpdate { checkpoint, etag: None }.write(control)?);
-                writes.push(Write::Delete(body.id(), etag.clone()));
-            }
-            if let WriteOutcome::Stale = control.write(&writes).await? {
-                return Err(contention_error(&format!("rename consumer {old}")));
-            }
-        }
-        Ok(())
     }
 }

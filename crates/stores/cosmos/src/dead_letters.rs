@@ -180,35 +180,6 @@ impl CosmosStore {
         self.edit_all(&all, DeadLetterEdit::Forget).await
     }
 
-    /// Gives a consumer's dead letters to another name, which is part of their documents' ids.
-    pub(crate) async fn rename_dead_letters(
-        &self,
-        old: &ConsumerName,
-        new: &ConsumerName,
-    ) -> Result<()> {
-        let control = &self.inner.control;
-        let all = DeadLetterFilter { consumer: Some(old.clone()), ..Default::default() };
-        loop {
-            let page = self.find_matching(&all, 0, MAX_LOADED).await?;
-            if page.is_empty() {
-                return Ok(());
-            }
-            for Versioned { body, etag, written_at } in page {
-                let stored = Versioned { body: body.clone(), etag: etag.clone(), written_at };
-                let id = build_letter_id(new.as_str(), &load_whole(control, stored).await?.entry);
-                parts::copy(control, &body.id, &id, body.parts).await?;
-                let mut writes = plan_removal(control, &body.id, body.parts).await?;
-                writes.push(Write::Delete(body.id.clone(), etag));
-                let parked_ms = body.parked_ms.or(Some(written_at.as_millis()));
-                let next = DeadLetterDocument { id, consumer: new.to_string(), parked_ms, ..body };
-                writes.push(control.plan_write(LETTER, &next.id, &next, None)?);
-                if let WriteOutcome::Stale = control.write(&writes).await? {
-                    return Err(contention_error(&format!("rename dead letter {}", next.number)));
-                }
-            }
-        }
-    }
-
     /// Moves a finished partition's dead letters to the successor that now has their key. Nobody
     /// leases the finished partition, and the key's later events in the successor must still wait
     /// behind them. A dead letter without a readable key goes to the first successor.

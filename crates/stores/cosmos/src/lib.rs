@@ -29,6 +29,7 @@ pub mod kind;
 mod leases;
 mod migrate;
 mod platform;
+mod records;
 mod retention;
 
 use std::sync::{Arc, Mutex, OnceLock};

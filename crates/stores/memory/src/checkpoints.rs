@@ -8,8 +8,8 @@ use async_trait::async_trait;
 use postrider_core::store::{moved_back_error, still_active_error};
 use postrider_core::ulid::Ulid;
 use postrider_core::{
-    Advance, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, HeldLease, PartitionId,
-    Position, Result, Successor, Tally,
+    Advance, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, GroupName, HeldLease,
+    PartitionId, Position, Result, Successor, Tally,
 };
 
 use crate::MemoryStore;
@@ -128,11 +128,16 @@ impl Checkpoints for MemoryStore {
         Ok(progress)
     }
 
-    async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool> {
+    async fn remove_consumer(
+        &self,
+        consumer: &ConsumerName,
+        idle: Option<&GroupName>,
+    ) -> Result<bool> {
         let now = self.inner.clock.elapsed();
         let mut tables = self.inner.tables();
         for (partition, row) in tables.consumers.get(consumer).into_iter().flatten() {
             if let Some((group, epoch)) = &row.advanced_under
+                && Some(group) != idle
                 && let Some(lease) = tables.find_lease(group, partition)
                 && lease.epoch == *epoch
                 && !lease.remaining(now).is_zero()
@@ -143,16 +148,6 @@ impl Checkpoints for MemoryStore {
         tables.rates.remove(consumer);
         let known = tables.consumers.remove(consumer).is_some();
         Ok(tables.letters.remove(consumer) || known)
-    }
-
-    async fn rename_consumer(&self, old: &ConsumerName, new: &ConsumerName) -> Result<()> {
-        let mut tables = self.inner.tables();
-        tables.rates.remove(old);
-        if let Some(rows) = tables.consumers.remove(old) {
-            tables.consumers.insert(new.clone(), rows);
-        }
-        tables.letters.rename(old, new);
-        Ok(())
     }
 }
 

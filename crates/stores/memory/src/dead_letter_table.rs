@@ -190,16 +190,6 @@ impl DeadLetterTable {
         }
     }
 
-    /// Gives a consumer's dead letters to a name that has none.
-    pub(crate) fn rename(&mut self, old: &ConsumerName, new: &ConsumerName) {
-        for letter in self.by_id.values_mut().filter(|letter| letter.consumer == *old) {
-            letter.consumer = new.clone();
-        }
-        if let Some(index) = self.indexes.remove(old) {
-            self.indexes.insert(new.clone(), index);
-        }
-    }
-
     /// Removes a consumer's dead letters, and returns whether there were any.
     pub(crate) fn remove(&mut self, consumer: &ConsumerName) -> bool {
         let before = self.by_id.len();

@@ -16,6 +16,7 @@ mod later_table;
 mod leases;
 mod outbox;
 mod partitions;
+mod records;
 mod retention;
 mod tables;
 

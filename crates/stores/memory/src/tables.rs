@@ -37,6 +37,8 @@ pub(crate) struct RelayTables {
     pub(crate) rates: BTreeMap<ConsumerName, Duration>,
     pub(crate) letters: DeadLetterTable,
     pub(crate) history: BTreeMap<u64, HistoryRow>,
+    /// The version, the text and the time of writing of each record, by its kind and name.
+    pub(crate) records: BTreeMap<(String, String), (u64, String, Duration)>,
 }
 
 impl RelayTables {

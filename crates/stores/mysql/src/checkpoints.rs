@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use postrider_core::store::{moved_back_error, still_active_error};
 use postrider_core::{
-    Advance, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Error, HeldLease,
+    Advance, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Error, GroupName, HeldLease,
     PartitionId, Position, Result, Successor, Tally,
 };
 
@@ -144,7 +144,11 @@ impl Checkpoints for MySqlStore {
         read_progress(self.connect("read the consumers' progress").await?).await
     }
 
-    async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool> {
+    async fn remove_consumer(
+        &self,
+        consumer: &ConsumerName,
+        idle: Option<&GroupName>,
+    ) -> Result<bool> {
         let consumer = consumer.as_str();
         let mut session = self.begin("remove the consumer").await?;
         let sql = "SELECT 1 FROM postrider_checkpoints WHERE consumer = ? FOR UPDATE";
@@ -152,9 +156,10 @@ impl Checkpoints for MySqlStore {
         let sql = format!(
             "SELECT partition_id FROM postrider_checkpoints
             JOIN postrider_leases USING (group_name, partition_id)
-            WHERE consumer = ? AND expires_ms > {NOW} LIMIT 1"
+            WHERE consumer = ? AND group_name <> ? AND expires_ms > {NOW} LIMIT 1"
         );
-        if let Some(row) = session.query(&sql, values![consumer]).await?.first() {
+        let idle = idle.map_or("", GroupName::as_str);
+        if let Some(row) = session.query(&sql, values![consumer, idle]).await?.first() {
             return Err(still_active_error(consumer, row.read_text(0)?));
         }
         for table in ["dead_letters", "checkpoints", "rates"] {
@@ -163,16 +168,5 @@ impl Checkpoints for MySqlStore {
         }
         session.commit().await?;
         Ok(is_known)
-    }
-
-    async fn rename_consumer(&self, old: &ConsumerName, new: &ConsumerName) -> Result<()> {
-        let (old, new) = (old.as_str(), new.as_str());
-        let mut session = self.begin("rename the consumer").await?;
-        for table in ["checkpoints", "dead_letters"] {
-            let sql = format!("UPDATE postrider_{table} SET consumer = ? WHERE consumer = ?");
-            session.execute(&sql, values![new, old]).await?;
-        }
-        session.execute("DELETE FROM postrider_rates WHERE consumer = ?", values![old]).await?;
-        session.commit().await
     }
 }

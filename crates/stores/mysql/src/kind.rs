@@ -16,9 +16,10 @@ use postrider_transport::tls::Verify;
 use crate::append::append;
 use crate::config::MySqlConfig;
 use crate::member_query::query_members;
-use crate::migrate::SCHEMA_VERSION;
+use crate::migrate::{PROCEDURES_VERSION, SCHEMA_VERSION};
 use crate::script::{
-    Delimiter, Replacement, format_inbox_script, format_install, format_upgrade, mark_statements,
+    Delimiter, Replacement, format_inbox_script, format_install, format_records_upgrade,
+    format_upgrade, mark_statements,
 };
 use crate::store::{LEASE_CONNECTIONS, MySqlStore};
 use crate::{codes, probe};
@@ -74,6 +75,8 @@ impl SourceAdapter for MySqlKind {
         let delimiter = Delimiter::FOR_CLIENT;
         let script = if migration.from == 0 {
             format_install(&MySqlConfig::read(section), delimiter)
+        } else if i64::from(migration.from) == PROCEDURES_VERSION {
+            format_records_upgrade(delimiter)
         } else if i64::from(migration.from) < SCHEMA_VERSION {
             format_upgrade(Replacement { keeps_grants: true, is_atomic: false }, delimiter)
         } else {

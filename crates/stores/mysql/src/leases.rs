@@ -121,14 +121,15 @@ impl MySqlStore {
         let sql = format!(
             "SELECT r.relay_id, COALESCE(r.expires_ms <= {NOW} + r.ttl_ms, r.relay_id IS NOT NULL),
                 EXISTS (SELECT 1 FROM postrider_dead_letters WHERE state = 'requeued'), h.newest
-            FROM (SELECT COALESCE(MAX(number), 0) AS newest FROM postrider_history) h
+            FROM (SELECT COALESCE(MAX(number), 0) + (SELECT COALESCE(MAX(version), 0)
+                FROM postrider_records WHERE kind = 'wanted') AS newest FROM postrider_history) h
             LEFT JOIN postrider_relays r ON r.group_name = ? AND r.expires_ms > {NOW}
             ORDER BY r.relay_id"
         );
-        let mut news = News { relays: Vec::new(), requeued: false, history: None };
+        let mut news = News { relays: Vec::new(), requeued: false, revision: None };
         for row in session.query(&sql, values![group.as_str()]).await? {
             news.requeued = row.read_flag(2)?;
-            news.history = Some(row.read_count(3)?);
+            news.revision = Some(row.read_count(3)?);
             if !row.read_flag(1)? {
                 news.relays.clear();
                 break;

@@ -52,6 +52,7 @@ mod platform;
 #[cfg(feature = "kind")]
 mod probe;
 mod progress;
+mod records;
 #[cfg(feature = "kind")]
 mod removal;
 mod retention;

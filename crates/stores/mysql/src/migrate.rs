@@ -1,7 +1,7 @@
 //! Decides which installation or upgrade script a database needs, and runs it.
 //!
 //! Invariant: an account that cannot restore the procedures' grants never replaces procedures that
-//! work. Relays deliver from the tables of every version, so the upgrade can wait for an
+//! work. Relays deliver beside the procedures of every version, so replacing those can wait for an
 //! administrator.
 
 use std::time::Duration;
@@ -13,11 +13,15 @@ use crate::codes;
 use crate::config::MySqlConfig;
 use crate::connections::Session;
 use crate::error::{LOCK_TIMEOUT, NO_TABLE, has_number};
-use crate::script::{Delimiter, RECORD_4, Replacement, format_install, format_upgrade};
+use crate::script::{
+    Delimiter, RECORD_4, Replacement, format_install, format_records_upgrade, format_upgrade,
+};
 use crate::state::missing_state_error;
 
 /// The version of the tables that this program creates.
-pub(crate) const SCHEMA_VERSION: i64 = 4;
+pub(crate) const SCHEMA_VERSION: i64 = 5;
+/// The first version that has the current procedures for applications.
+pub(crate) const PROCEDURES_VERSION: i64 = 4;
 
 /// How often a script is tried while an open transaction blocks it. Appends continue during the
 /// pause between attempts.
@@ -60,6 +64,7 @@ pub(crate) async fn open(
         // cluster may refuse `GET_LOCK`, and the scripts also work without it.
         let _ = session.run("DO GET_LOCK(SHA2(CONCAT('postrider ', DATABASE()), 224), 60)").await;
         repairs = repair(session, config, server.contains("MariaDB")).await?;
+        repairs.extend(add_records(session).await?);
     }
     Ok((find_identity(session).await?.ok_or_else(missing_state_error)?, repairs))
 }
@@ -67,7 +72,29 @@ pub(crate) async fn open(
 async fn is_complete(session: &mut Session<'_>) -> Result<bool> {
     Ok(find_identity(session).await?.is_some()
         && matches!(check_procedures(session).await?, Procedures::Current)
-        && has_key_locks(session).await?)
+        && has_key_locks(session).await?
+        && is_version_current(session).await?)
+}
+
+async fn is_version_current(session: &mut Session<'_>) -> Result<bool> {
+    let sql = "SELECT IFNULL(MAX(version), 0) FROM postrider_state";
+    Ok(session.query_one(sql, Vec::new()).await?.read_signed(0)? >= SCHEMA_VERSION)
+}
+
+/// Adds the table of named records if the version is older, and says what was done.
+async fn add_records(session: &mut Session<'_>) -> Result<Option<String>> {
+    if is_version_current(session).await? {
+        return Ok(None);
+    }
+    let script = format_records_upgrade(Delimiter::FOR_DRIVER);
+    Ok(Some(match run_script(session, &script).await {
+        Ok(()) => "added postrider_records".to_owned(),
+        // An application that only appends does not need the table.
+        Err(error) if lacks_rights(&error) => "relays need postrider_records with its grants; run \
+            postrider init as an administrator"
+            .to_owned(),
+        Err(error) => return Err(error),
+    }))
 }
 
 async fn repair(
@@ -195,7 +222,7 @@ pub(crate) async fn check_procedures(session: &mut Session<'_>) -> Result<Proced
     let recorded = row.read_signed(1)?;
     Ok(if row.read_signed(0)? < 2 {
         Procedures::Outdated(1)
-    } else if recorded < SCHEMA_VERSION || row.read_flag(2)? {
+    } else if recorded < PROCEDURES_VERSION || row.read_flag(2)? {
         Procedures::Outdated(recorded.min(3))
     } else {
         Procedures::Current

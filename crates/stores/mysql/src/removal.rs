@@ -94,11 +94,7 @@ async fn check_unused(session: &mut Session<'_>, appended: Option<i64>) -> Resul
             .with_remedy("install the newer program")
             .with_code(codes::SOURCE_NEWER_SCHEMA));
     }
-    // Postings are texts that relays share, and they outlast a relay that has crashed.
-    let relays = format!(
-        "postrider_relays WHERE expires_ms > {NOW} AND group_name NOT LIKE 'postrider/postings/%'"
-    );
-    if has_rows(session, &relays).await? {
+    if has_rows(session, &format!("postrider_relays WHERE expires_ms > {NOW}")).await? {
         return Err(Error::permanent("relays are running").with_remedy("stop them first"));
     }
     for table in ["postrider_documents", "postrider_inbox"] {

@@ -14,10 +14,12 @@ const BEGIN: &str = include_str!("../schema/begin.sql");
 const END: &str = include_str!("../schema/end.sql");
 const INSERT_STATE: &str = include_str!("../schema/state.sql");
 const INBOX_TABLES: &str = include_str!("../schema/tables/inbox.sql");
-const TABLES: [&str; 5] = [
+const RECORDS_TABLE: &str = include_str!("../schema/tables/records.sql");
+const TABLES: [&str; 6] = [
     include_str!("../schema/tables/outbox.sql"),
     include_str!("../schema/tables/key_locks.sql"),
     include_str!("../schema/tables/relay.sql"),
+    RECORDS_TABLE,
     include_str!("../schema/tables/documents.sql"),
     INBOX_TABLES,
 ];
@@ -27,6 +29,8 @@ const ADD_COLUMNS: &str = include_str!("../migrations/0002_columns.sql");
 const RECORD_3: &str = include_str!("../migrations/0003_version.sql");
 /// Records version 4 if the procedures are current. It replaces none.
 pub(crate) const RECORD_4: &str = include_str!("../migrations/0004_version.sql");
+const GRANT_RECORDS: &str = include_str!("../migrations/0005_grants.sql");
+const RECORD_5: &str = include_str!("../migrations/0005_version.sql");
 
 /// Pairs each name with the text of the file `schema/FOLDER/NAME.sql`.
 macro_rules! procedures {
@@ -105,7 +109,7 @@ pub(crate) fn list_procedures() -> impl Iterator<Item = String> {
 #[cfg(feature = "kind")]
 pub(crate) fn list_tables() -> impl Iterator<Item = String> {
     let names = "checkpoints dead_letters documents feed history ids inbox inbox_cursor key_locks \
-        keys later leases outbox rates relays state";
+        keys later leases outbox rates records relays state";
     names.split(' ').map(|name| format!("postrider_{name}"))
 }
 
@@ -134,8 +138,14 @@ fn format_replacement(name: &str, definition: &str, is_atomic: bool) -> Vec<Stri
 /// Returns the script that creates what is missing.
 pub(crate) fn format_install(config: &MySqlConfig, delimiter: Delimiter) -> String {
     let procedures = PROCEDURES.iter().map(|(_, sql)| format_procedure(CREATE, sql));
-    format_script(&[&TABLES.join("\n"), &delimiter.join(procedures), INSERT_STATE, RECORD_4])
-        .replace("{generations}", &format_generations(&[(config.partitions, START)]))
+    format_script(&[
+        &TABLES.join("\n"),
+        &delimiter.join(procedures),
+        INSERT_STATE,
+        RECORD_4,
+        RECORD_5,
+    ])
+    .replace("{generations}", &format_generations(&[(config.partitions, START)]))
 }
 
 /// Returns the script that upgrades any earlier version, and replaces every procedure. Calls fail
@@ -155,8 +165,16 @@ pub(crate) fn format_upgrade(replacement: Replacement, delimiter: Delimiter) -> 
     let create = delimiter.join([format_procedure(CREATE, GRANT_AGAIN)]);
     let before = [&TABLES.join("\n"), drop, &create, grants, ADD_COLUMNS].join("\n");
     let obsolete = OBSOLETE.map(|name| format!("DROP PROCEDURE IF EXISTS postrider_{name};\n"));
-    let after = [&obsolete.concat(), forget_grants, RECORD_3, RECORD_4].join("\n");
+    let after =
+        [&obsolete.concat(), forget_grants, RECORD_3, RECORD_4, GRANT_RECORDS, RECORD_5].join("\n");
     format_script(&[&before, &delimiter.join(statements), &after])
+}
+
+/// Returns the script that upgrades version 4. It changes nothing that an application uses.
+pub(crate) fn format_records_upgrade(delimiter: Delimiter) -> String {
+    let grant = PROCEDURES.iter().filter(|(name, _)| *name == "grant");
+    let grant = delimiter.join(grant.flat_map(|(name, sql)| format_replacement(name, sql, false)));
+    format_script(&[RECORDS_TABLE, &grant, GRANT_RECORDS, RECORD_5])
 }
 
 /// Returns the script that creates only the inbox, for the `mysql` client.

@@ -33,11 +33,8 @@ BEGIN
             CASE WHEN installed::integer < {version} THEN 'run postrider init first'
                 ELSE 'install the newer program' END USING ERRCODE = 'PR007';
     END IF;
-    -- Refuse while a relay is running. Rows in the groups 'postrider/postings/' do not count: they
-    -- hold texts that relays share, and remain after a relay has crashed.
     SELECT string_agg(r.relay, ', ') INTO obstacle FROM {schema}.relay AS r
-        WHERE r.outbox = {outbox_text} AND r.expires_at > clock_timestamp()
-            AND NOT starts_with(r.group_name, 'postrider/postings/');
+        WHERE r.outbox = {outbox_text} AND r.expires_at > clock_timestamp();
     IF obstacle IS NOT NULL THEN
         RAISE EXCEPTION 'relays are running: %; stop them first', obstacle USING ERRCODE = 'PR007';
     END IF;
@@ -104,9 +101,9 @@ BEGIN
             DROP SEQUENCE {schema}.{outbox_segment};
         END IF;
         FOREACH shared_table IN ARRAY ARRAY['lease', 'relay', 'checkpoint', 'dead_letter',
-            'history', 'sink_rate', 'feed'] || CASE WHEN is_full THEN ARRAY['wal_base', 'wal_after',
-            'wal_recovery', 'wal_seal', 'change_state', 'change_key', 'change_setup',
-            'snapshot_request'] END
+            'history', 'relay_record', 'sink_rate', 'feed'] || CASE WHEN is_full THEN ARRAY[
+            'wal_base', 'wal_after', 'wal_recovery', 'wal_seal', 'change_state', 'change_key',
+            'change_setup', 'snapshot_request'] END
         LOOP
             EXECUTE format('DELETE FROM %I.%I WHERE outbox = $1', {schema_text}, shared_table)
                 USING {outbox_text};

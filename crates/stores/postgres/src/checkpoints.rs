@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use postrider_core::store::{moved_back_error, still_active_error, to_i64, to_timestamp};
 use postrider_core::{
-    Advance, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Error, HeldLease,
+    Advance, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Error, GroupName, HeldLease,
     PartitionId, Position, Result, Successor, Tally,
 };
 use postrider_postgres_session::{Frequency, Param, ReadCell, only_row, to_column};
@@ -200,15 +200,15 @@ const PENDING: &str = "WITH standing AS MATERIALIZED (
 pub const COUNTED: i64 = 100_000;
 
 /// Deletes a consumer's checkpoints, dead letters, rate reservations and rows in the `wal_*`
-/// tables. Deletes nothing if a relay still holds a lease under which one of those checkpoints was
-/// written. Locks the rows of those leases, so that none is acquired or renewed meanwhile. If a
-/// relay writes later, it starts a new checkpoint, as for a new consumer.
+/// tables. Deletes nothing if a relay outside the group `$2` still holds a lease under which one of
+/// those checkpoints was written. Locks the rows of those leases, so that none is acquired or
+/// renewed meanwhile. If a relay writes later, it starts a new checkpoint, as for a new consumer.
 const REMOVE: &str = "WITH advanced AS MATERIALIZED (
         SELECT l.partition, NOT l.released AND l.expires_at > clock_timestamp() AS runs
         FROM {schema}.checkpoint AS c
         JOIN {schema}.lease AS l ON l.outbox = c.outbox AND l.group_name = c.lease_group
             AND l.partition = c.partition
-        WHERE c.outbox = {outbox_text} AND c.consumer = $1
+        WHERE c.outbox = {outbox_text} AND c.consumer = $1 AND l.group_name <> $2
         FOR UPDATE OF l),
     at_work AS MATERIALIZED (SELECT min(partition) AS partition FROM advanced WHERE runs),
     forgotten AS (
@@ -225,14 +225,6 @@ const REMOVE: &str = "WITH advanced AS MATERIALIZED (
 
 /// The tables in which the reader of the log keeps more of a consumer's checkpoint.
 const LOG_TABLES: [&str; 4] = ["wal_base", "wal_after", "wal_recovery", "wal_seal"];
-
-/// Renames consumer `$1` to `$2`, and locks only that consumer's rows. A request for a rewind would
-/// stay with the old name, and a relay's role may not change it. So nothing is renamed beside one.
-const RENAME: &str = "WITH state AS MATERIALIZED (SELECT EXISTS (
-        SELECT FROM {schema}.rewind WHERE outbox = {outbox_text} AND consumer = $1) AS is_rewound),
-    rate AS (
-        DELETE FROM {schema}.sink_rate WHERE outbox = {outbox_text} AND consumer = $1){updates}
-    SELECT is_rewound FROM state";
 
 /// Reads the columns of `progress_columns!`, starting at column `first`. The caller must count the
 /// pending events.
@@ -401,8 +393,13 @@ impl Checkpoints for PostgresStore {
         Ok(consumers)
     }
 
-    async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool> {
-        let params: [Param<'_>; 1] = [(&consumer.as_str(), Type::TEXT)];
+    async fn remove_consumer(
+        &self,
+        consumer: &ConsumerName,
+        idle: Option<&GroupName>,
+    ) -> Result<bool> {
+        let idle = idle.map_or("", GroupName::as_str);
+        let params: [Param<'_>; 2] = [(&consumer.as_str(), Type::TEXT), (&idle, Type::TEXT)];
         let mut tables = vec!["sink_rate"];
         if self.has_all_features().await? {
             tables.extend(LOG_TABLES);
@@ -421,26 +418,5 @@ impl Checkpoints for PostgresStore {
             return Err(still_active_error(consumer.as_str(), partition));
         }
         Ok(only_row(&rows)?.cell::<i64>(1)? > 0)
-    }
-
-    async fn rename_consumer(&self, old: &ConsumerName, new: &ConsumerName) -> Result<()> {
-        let params: [Param<'_>; 2] = [(&old.as_str(), Type::TEXT), (&new.as_str(), Type::TEXT)];
-        let mut tables = vec!["checkpoint", "dead_letter"];
-        if self.has_all_features().await? {
-            tables.extend(LOG_TABLES);
-        }
-        let updates = tables.iter().map(|table| {
-            format!(
-                ", in_{table} AS (UPDATE {{schema}}.{table} AS t SET consumer = $2 FROM state
-                WHERE t.outbox = {{outbox_text}} AND t.consumer = $1 AND NOT state.is_rewound)"
-            )
-        });
-        let sql = RENAME.replace("{updates}", &String::from_iter(updates));
-        let rows = self.query("rename the consumer", &sql, &params).await?;
-        if only_row(&rows)?.cell::<bool>(0)? {
-            let text = format!("consumer {old} is about to be rewound for a changed key");
-            return Err(Error::transient(text).with_remedy("try again while a relay runs"));
-        }
-        Ok(())
     }
 }

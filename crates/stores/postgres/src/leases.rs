@@ -61,8 +61,8 @@ const ACQUIRE: &str = "WITH taken AS (
 /// Locks these rows, and checks each lease again under its lock.
 ///
 /// It also returns, as of the statement's start, the live relays, whether a dead letter is
-/// requeued, and the newest history number. If the clock was set back, it lists no relay, so that
-/// the caller runs [`JOIN`].
+/// requeued, and the revision. If the clock was set back, it lists no relay, so that the caller
+/// runs [`JOIN`].
 const RENEW: &str = "WITH asked AS (
         SELECT * FROM unnest($1::text[], $2::text[], $3::text[], $4::bigint[])
             WITH ORDINALITY AS a (group_name, partition, holder, epoch, place)),
@@ -91,7 +91,9 @@ const RENEW: &str = "WITH asked AS (
         EXISTS (SELECT FROM {schema}.dead_letter AS d
             WHERE d.outbox = {outbox_text} AND d.state = 'requeued'),
         (SELECT coalesce(max(h.number), 0) FROM {schema}.history AS h
-            WHERE h.outbox = {outbox_text})";
+            WHERE h.outbox = {outbox_text})
+        + coalesce((SELECT w.version FROM {schema}.relay_record AS w
+            WHERE w.outbox = {outbox_text} AND w.kind = 'wanted' AND w.name = 'wanted'), 0)";
 
 /// Registers a relay and returns the live relays. It writes only if less than half of the relay's
 /// time to live is left, since renewing leases also extends that time. When it writes, it also
@@ -283,8 +285,9 @@ impl Leases for PostgresStore {
             self.inner.chunks.clear();
         }
         let relays = row.cell::<Vec<&str>>(1)?.into_iter().map(RelayId::new);
-        let history = Some(row.cell::<i64>(3)?.unsigned_abs());
-        let news = News { relays: relays.collect::<Result<_>>()?, requeued: row.cell(2)?, history };
+        let revision = Some(row.cell::<i64>(3)?.unsigned_abs());
+        let news =
+            News { relays: relays.collect::<Result<_>>()?, requeued: row.cell(2)?, revision };
         Ok(Heartbeat { renewals, news: Some(news) })
     }
 

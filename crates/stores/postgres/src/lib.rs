@@ -30,6 +30,7 @@ mod names;
 mod partitions;
 mod positions;
 mod pruning_delay;
+mod records;
 mod remove;
 mod repair;
 mod retention;

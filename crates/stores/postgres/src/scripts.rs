@@ -62,6 +62,7 @@ const SCHEMA_MIGRATIONS: &[(i32, &str)] = &[
     (22, include_str!("../migrations/0022_compatibility.sql")),
     (23, include_str!("../migrations/0023_compatibility.sql")),
     (24, include_str!("../migrations/0024_leftovers.sql")),
+    (24, include_str!("../migrations/0024_records.sql")),
     (24, include_str!("../migrations/0024_compatibility.sql")),
 ];
 

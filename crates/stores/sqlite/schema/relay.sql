@@ -95,8 +95,19 @@ CREATE TABLE IF NOT EXISTS postrider_rate (
 ) STRICT, WITHOUT ROWID;
 --> statement-breakpoint
 
--- Records operators' actions, such as pausing delivery. The newest entry also lists all such orders
--- that are still in force, so a relay needs to read only that entry.
+-- Holds small JSON texts: the sinks and the operators' controls, and what each relay reports. A
+-- write names the version that it replaces, so that it cannot undo a concurrent one.
+CREATE TABLE IF NOT EXISTS postrider_record (
+    kind       TEXT    NOT NULL,
+    name       TEXT    NOT NULL,
+    version    INTEGER NOT NULL,
+    written_ms INTEGER NOT NULL,
+    content    TEXT    NOT NULL,
+    PRIMARY KEY (kind, name)
+) STRICT, WITHOUT ROWID;
+--> statement-breakpoint
+
+-- Tells who did what.
 CREATE TABLE IF NOT EXISTS postrider_history (
     number INTEGER PRIMARY KEY CHECK (number > 0),
     at_ms  INTEGER NOT NULL,

@@ -17,7 +17,7 @@ CREATE TABLE IF NOT EXISTS postrider_compatibility (
 
 INSERT OR IGNORE INTO main.postrider_migration (version, applied_ms)
 SELECT column1, CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)
-FROM (VALUES (1), (2), (3), (4), (5), (6));
+FROM (VALUES (1), (2), (3), (4), (5), (6), (7));
 --> statement-breakpoint
 
-INSERT OR IGNORE INTO main.postrider_compatibility VALUES (3, 3), (4, 3), (5, 3), (6, 3);
+INSERT OR IGNORE INTO main.postrider_compatibility VALUES (3, 3), (4, 3), (5, 3), (6, 3), (7, 3);

@@ -10,8 +10,8 @@ use postrider_core::store::{
     find_successor, moved_back_error, still_active_error, to_i64, to_timestamp,
 };
 use postrider_core::{
-    Advance, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, HeldLease, Key, PartitionId,
-    Position, Result, Successor, Tally,
+    Advance, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, GroupName, HeldLease, Key,
+    PartitionId, Position, Result, Successor, Tally,
 };
 use rusqlite::{Connection, Transaction};
 
@@ -257,34 +257,29 @@ impl Checkpoints for SqliteStore {
         .await
     }
 
-    async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool> {
+    async fn remove_consumer(
+        &self,
+        consumer: &ConsumerName,
+        idle: Option<&GroupName>,
+    ) -> Result<bool> {
         let consumer = consumer.clone();
         let clock = self.inner.clock.clone();
-        self.write_tx(move |tx| remove(tx, consumer.as_str(), &clock.lease_time())).await
-    }
-
-    async fn rename_consumer(&self, old: &ConsumerName, new: &ConsumerName) -> Result<()> {
-        let names = [old.to_string(), new.to_string()];
-        self.write_tx(move |tx| rename(tx, &names)).await
+        let idle = idle.map(GroupName::to_string).unwrap_or_default();
+        self.write_tx(move |tx| remove(tx, consumer.as_str(), &idle, &clock.lease_time())).await
     }
 }
 
-fn rename(tx: &Transaction<'_>, [old, new]: &[String; 2]) -> Result<()> {
-    let action = "rename the consumer";
-    for table in ["checkpoint", "dead_letter"] {
-        let sql = format!("UPDATE main.postrider_{table} SET consumer = ?2 WHERE consumer = ?1");
-        tx.execute(&sql, [old, new]).map_err(map_error(action))?;
-    }
-    let sql = "DELETE FROM main.postrider_rate WHERE consumer = ?1";
-    tx.execute(sql, [old]).map(drop).map_err(map_error(action))
-}
-
-fn remove(tx: &Transaction<'_>, consumer: &str, time: &crate::clock::LeaseTime) -> Result<bool> {
+fn remove(
+    tx: &Transaction<'_>,
+    consumer: &str,
+    idle: &str,
+    time: &crate::clock::LeaseTime,
+) -> Result<bool> {
     let action = "remove the consumer";
     let sql = "SELECT lease_group, partition FROM main.postrider_checkpoint
-        WHERE consumer = ?1 AND lease_group IS NOT NULL";
-    let advanced: Vec<(String, String)> =
-        prepare(tx, action, sql)?.read_all([consumer], |row| Ok((row.get(0)?, row.get(1)?)))?;
+        WHERE consumer = ?1 AND lease_group <> ?2";
+    let advanced: Vec<(String, String)> = prepare(tx, action, sql)?
+        .read_all([consumer, idle], |row| Ok((row.get(0)?, row.get(1)?)))?;
     for (group, partition) in advanced {
         if find_lease(tx, &group, &partition, time)?.is_some_and(|lease| !lease.remaining.is_zero())
         {

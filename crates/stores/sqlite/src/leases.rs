@@ -47,10 +47,11 @@ const CUT_EXPIRIES: [&str; 2] = [
         WHERE group_name = ?1 AND expires_ms > ?2 + ttl_ms",
 ];
 
-/// Selects whether a dead letter is requeued, and the newest number of the history. Takes no lock.
+/// Selects whether a dead letter is requeued, and the revision. Takes no lock.
 const SELECT_NEWS: &str = "SELECT
     EXISTS (SELECT 1 FROM main.postrider_dead_letter WHERE state = 'requeued'),
-    (SELECT coalesce(max(number), 0) FROM main.postrider_history)";
+    (SELECT coalesce(max(number), 0) FROM main.postrider_history)
+        + (SELECT coalesce(max(version), 0) FROM main.postrider_record WHERE kind = 'wanted')";
 
 /// Selects the live relays of group ?1 at the time ?2 of boot ?3. If the clock was set back, it
 /// selects none, so that the caller joins again and runs [`CUT_EXPIRIES`].
@@ -185,7 +186,7 @@ fn read_news(tx: &Connection, group: &GroupName, time: &LeaseTime) -> Result<New
     let relays: Vec<String> =
         prepare(tx, action, SELECT_LIVE_RELAYS)?.read_all(values, |row| row.get(0))?;
     let relays = relays.into_iter().map(RelayId::new).collect::<Result<_>>()?;
-    Ok(News { relays, requeued, history: Some(newest.unsigned_abs()) })
+    Ok(News { relays, requeued, revision: Some(newest.unsigned_abs()) })
 }
 
 #[async_trait]

@@ -30,6 +30,7 @@ mod migrate;
 mod partitions;
 mod platform;
 mod positions;
+mod records;
 mod remove;
 mod repair;
 mod replacement;

@@ -13,13 +13,13 @@ use crate::statements::prepare;
 use crate::{codes, repair};
 
 /// The version of the tables that this program writes and reads, for `status`.
-pub const SCHEMA_VERSION: i64 = 6;
+pub const SCHEMA_VERSION: i64 = 7;
 
 /// Reads the recorded version. If `postrider_migration` is empty, as after a copy of the schema
 /// alone or a DELETE, the version is derived from the objects that each version added. Takes no
 /// lock.
 const READ_VERSION: &str = "SELECT coalesce((SELECT max(version) FROM main.postrider_migration),
-    (SELECT max(CASE name WHEN 'postrider_check_spelling' THEN 6
+    (SELECT max(CASE name WHEN 'postrider_record' THEN 7 WHEN 'postrider_check_spelling' THEN 6
         WHEN 'postrider_check_members' THEN 5 WHEN 'postrider_appended' THEN 4
         WHEN 'postrider_compatibility' THEN 3
         WHEN 'postrider_append' THEN 2 WHEN 'postrider_inbox' THEN 1 END)

@@ -39,9 +39,7 @@ fn check_dependants(tx: &Transaction<'_>) -> Result<()> {
 }
 
 fn check_unused(tx: &Transaction<'_>, now_ms: i64, boot_id: &str) -> Result<()> {
-    // Postings are texts that relays share, and they outlast a relay that has crashed.
-    let sql = "SELECT relay FROM main.postrider_relay
-        WHERE expires_ms > ?1 AND boot_id = ?2 AND group_name NOT GLOB 'postrider/postings/*'";
+    let sql = "SELECT relay FROM main.postrider_relay WHERE expires_ms > ?1 AND boot_id = ?2";
     let relay = tx.query_row(sql, (now_ms, boot_id), |row| row.get::<_, String>(0)).optional();
     if let Some(relay) = relay.map_err(map_error(ACTION))? {
         return Err(

@@ -21,11 +21,8 @@ const HAS_ROWS: &str = "SELECT EXISTS (SELECT 1 FROM main.postrider_state)
     AND EXISTS (SELECT 1 FROM main.postrider_migration)
     AND EXISTS (SELECT 1 FROM main.postrider_compatibility)";
 
-/// The trigger of 0.1.3 does not count. It cuts a byte of the default id out of a concatenation,
-/// which is text, and SQLite 3.54 finds no character there.
 fn has_append_trigger(tx: &Connection) -> Result<bool> {
-    let sql = "SELECT 1 FROM main.sqlite_schema
-        WHERE name = 'postrider_append_by_sql' AND instr(sql, '|| x''a0a1') = 0";
+    let sql = "SELECT 1 FROM main.sqlite_schema WHERE name = 'postrider_append_by_sql'";
     prepare(tx, ACTION, sql)?.has_row([])
 }
 

@@ -45,8 +45,8 @@ const TRIGGERS: &str = "outbox_headers outbox_later_id outbox_header_object appe
 const VIEWS: &str = "reset_for_tests appended append_at append_one append_many append";
 const INDEXES: &str =
     "outbox_feed later_due dead_letter_key dead_letter_state document_type document_ttl inbox_seen";
-const TABLES: &str = "sha256 inbox_cursor inbox document history rate dead_letter checkpoint \
-    relay lease later outbox partition state compatibility migration";
+const TABLES: &str = "sha256 inbox_cursor inbox document history record rate dead_letter \
+    checkpoint relay lease later outbox partition state compatibility migration";
 
 /// Returns the kind and name of each object of any schema version, in an order in which they can be
 /// dropped.

@@ -9,7 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use async_trait::async_trait;
 use postrider_adapter::{ActivityMark, FoundWork, ServerWatch, WorkFinder};
 use postrider_core::store::to_duration;
-use postrider_core::{ConsumerName, Result, RetentionPolicy};
+use postrider_core::{ConsumerName, Result, RetentionPolicy, Wanted};
 use rusqlite::{Connection, Transaction};
 
 use crate::clock::{read_wall_ms, to_ms};
@@ -76,12 +76,12 @@ fn can_prune(tx: &Transaction<'_>, keep: Duration, now_ms: i64) -> Result<bool> 
         || prepare(tx, ACTION, sql)?.has_row([now_ms])?)
 }
 
-/// Checks a member for work in one snapshot. Also returns the history's newest entry.
+/// Checks a member for work in one snapshot.
 fn read_work(
     config: &SqliteConfig,
     sinks: &[ConsumerName],
     keep: Option<Duration>,
-) -> Result<(FoundWork, Option<(i64, String)>)> {
+) -> Result<FoundWork> {
     let mut connection = connect_to_read(config)?;
     let tx = connection.transaction().map_err(map_error(ACTION))?;
     migrate::require(&tx)?;
@@ -103,9 +103,17 @@ fn read_work(
             WHERE consumer = ?1 AND state IN ('parked', 'waiting') LIMIT 10000 - ?2)";
         parked = prepare(&tx, ACTION, sql)?.read_row((sink.as_str(), parked), |row| row.get(0))?;
     }
-    let sql = "SELECT number, entry FROM main.postrider_history ORDER BY number DESC LIMIT 1";
-    let newest = prepare(&tx, ACTION, sql)?.find_row([], |row| row.try_into())?;
-    Ok((FoundWork { parked: parked.unsigned_abs(), ..found }, newest))
+    let sql = "SELECT (SELECT coalesce(max(number), 0) FROM main.postrider_history),
+        (SELECT content FROM main.postrider_record WHERE kind = 'wanted')";
+    let (history, wanted): (i64, Option<String>) =
+        prepare(&tx, ACTION, sql)?.read_row([], |row| row.try_into())?;
+    let wanted = wanted.as_deref().map(Wanted::parse).transpose()?.unwrap_or_default();
+    Ok(FoundWork {
+        parked: parked.unsigned_abs(),
+        history: history.unsigned_abs(),
+        wanted,
+        ..found
+    })
 }
 
 pub(crate) struct FileWorkFinder(pub(crate) SqliteConfig);
@@ -120,7 +128,7 @@ impl WorkFinder for FileWorkFinder {
         let config = self.0.clone();
         let sinks = sinks.to_vec();
         match run_blocking(move || read_work(&config, &sinks, keep)).await {
-            Ok((found, newest)) => found.with_history(newest).await.map(Some),
+            Ok(found) => Ok(Some(found)),
             Err(error) if error.is_retryable() => Err(error),
             Err(_) => Ok(None),
         }

@@ -9,6 +9,8 @@ if object_id(N'[changefeed].[migration]', N'U') is not null
 declare @taken nvarchar(128) = (select min(o.name) from sys.objects as o
     where o.schema_id = schema_id(substring(N'[changefeed]', 2, len(N'[changefeed]') - 2))
         and (o.name = N'sink_rate' and col_length(N'[changefeed].[sink_rate]', N'until_us') is null
+            or o.name = N'relay_record'
+                and col_length(N'[changefeed].[relay_record]', N'record_version') is null
             or col_length(N'[changefeed].[later]', N'key_hash') is null
                 and (o.name in (N'later', N'rethrow_with_code', N'append_at', N'cancel',
                         N'try_lock_name', N'move_first', N'move_due', N'append_many',

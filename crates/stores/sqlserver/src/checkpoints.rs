@@ -10,8 +10,8 @@ use postrider_core::store::{
     LeaseKey, moved_back_error, still_active_error, to_i64, to_timestamp, unknown_partition_error,
 };
 use postrider_core::{
-    Advance, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, HeldLease, PartitionId,
-    Position, Result, Successor, Tally,
+    Advance, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, GroupName, HeldLease,
+    PartitionId, Position, Result, Successor, Tally,
 };
 use serde::Serialize;
 use tiberius::Row;
@@ -173,17 +173,16 @@ impl Checkpoints for SqlServerStore {
         sets.iter().flatten().map(decode_progress).collect()
     }
 
-    async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool> {
-        let params: [Param<'_>; 1] = [&consumer.as_str()];
+    async fn remove_consumer(
+        &self,
+        consumer: &ConsumerName,
+        idle: Option<&GroupName>,
+    ) -> Result<bool> {
+        let params: [Param<'_>; 2] = [&consumer.as_str(), &idle.map_or("", GroupName::as_str)];
         let row = self.read_row("remove the consumer", sql::CHECKPOINT_REMOVE, &params).await?;
         if let Some(partition) = get_optional_text(&row, 0, "busy")? {
             return Err(still_active_error(consumer.as_str(), partition));
         }
         Ok(get_number(&row, 1, "gone")? > 0)
-    }
-
-    async fn rename_consumer(&self, old: &ConsumerName, new: &ConsumerName) -> Result<()> {
-        let params: [Param<'_>; 2] = [&old.as_str(), &new.as_str()];
-        self.read_row("rename the consumer", sql::CHECKPOINT_RENAME, &params).await.map(drop)
     }
 }

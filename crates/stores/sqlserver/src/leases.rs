@@ -80,10 +80,10 @@ impl SqlServerStore {
         }
         let news = news.first().ok_or_else(|| short_answer_error(action))?;
         let requeued = get_number(news, 0, "requeued")? != 0;
-        let history = Some(get_number(news, 1, "history")?.unsigned_abs());
+        let revision = Some(get_number(news, 1, "revision")?.unsigned_abs());
         Ok(Heartbeat {
             renewals,
-            news: Some(News { relays: decode_relays(live)?, requeued, history }),
+            news: Some(News { relays: decode_relays(live)?, requeued, revision }),
         })
     }
 }

@@ -29,6 +29,7 @@ mod leases;
 mod migrate;
 mod names;
 mod page_size;
+mod records;
 mod retention;
 mod row;
 mod scripts;

@@ -28,7 +28,6 @@ texts! {
     CHECKPOINT_PROGRESS = "checkpoint_progress";
     CHECKPOINT_READ = "checkpoint_read";
     CHECKPOINT_REMOVE = "checkpoint_remove";
-    CHECKPOINT_RENAME = "checkpoint_rename";
     CHECKPOINT_ROUND = "checkpoint_round";
     COMMIT = "commit";
     DEAD_LETTER_AT = "dead_letter_at";
@@ -74,6 +73,9 @@ texts! {
     PARTITION_SUCCESSORS = "partition_successors";
     PARTITIONS_OF_CONSUMER = "partitions_of_consumer";
     RATE_RESERVE = "rate_reserve";
+    RECORD_DELETE = "record_delete";
+    RECORD_READ = "record_read";
+    RECORD_WRITE = "record_write";
     RETENTION_HOLD = "retention_hold";
     RETENTION_PRUNE = "retention_prune";
     ROLLBACK = "rollback";

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use postrider_core::{ActiveControl, ConsumerName, HistoryRow, PartitionId, Result, Timestamp};
+use postrider_core::{ConsumerName, PartitionId, Result, Wanted};
 use postrider_settings::Section;
 
 /// Where a source's outbox is. Equal locations are the same outbox. No field holds a secret.
@@ -40,8 +40,8 @@ pub trait ServerWatch: Send {
 /// started again. It holds no connection between calls.
 #[async_trait]
 pub trait WorkFinder: Send + Sync {
-    /// Reads what a relay with these sinks would have to do. `keep` is the relay's retention
-    /// period, if it has one.
+    /// Reads what a relay would have to do for the sinks with these identities. `keep` is the
+    /// relay's retention period, if it has one.
     ///
     /// Returns `None` if the source must be opened to find out, as when its tables are missing or
     /// outdated.
@@ -76,29 +76,17 @@ pub struct FoundWork {
     pub parked: u64,
     /// The sequence number of the history's newest entry, or 0 if the history is empty.
     pub history: u64,
-    /// The controls in force.
-    pub controls: Vec<ActiveControl>,
+    /// The sinks and the controls in force.
+    pub wanted: Wanted,
 }
 
 impl FoundWork {
     /// Returns whether a scheduled event is due, or a partition that is not paused has work.
     pub fn can_deliver(&self) -> bool {
         let is_paused = |(sink, partition): &(ConsumerName, PartitionId)| {
-            self.controls.iter().any(|active| active.control.is_pause_of(sink, partition))
+            self.wanted.controls.iter().any(|active| active.control.is_pause_of(sink, partition))
         };
         self.next_due_in == Some(Duration::ZERO) || !self.pending.iter().all(is_paused)
-    }
-
-    /// Sets `history` and `controls` from the number and text of the history's newest entry.
-    ///
-    /// # Errors
-    /// `Corrupt` for an entry that can't be read.
-    pub async fn with_history(self, newest: Option<(i64, String)>) -> Result<Self> {
-        let Some((number, text)) = newest else {
-            return Ok(Self { history: 0, controls: Vec::new(), ..self });
-        };
-        let row = HistoryRow { number: number.unsigned_abs(), at: Timestamp::default(), text };
-        Ok(Self { history: row.number, controls: row.parse()?.controls, ..self })
     }
 }
 

@@ -14,6 +14,7 @@ mod kind;
 mod log;
 mod member_rows;
 mod migration;
+mod named;
 mod opened;
 mod platform;
 mod preview;

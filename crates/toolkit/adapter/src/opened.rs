@@ -109,8 +109,10 @@ impl OpenSource {
         let Opening { section, clock, shown, .. } = opening;
         let route = section.route().map(|route| ("route", route.to_owned()));
         let source = FeedSource::<dyn Feed>::new(Arc::clone(&store) as _, clock, poll);
-        let source = source.with_timer(Box::new(move |sink| {
-            let labels = [&[("sink", sink.to_string())], route.as_slice()].concat();
+        let parts: RelayStore = Arc::clone(&store).into();
+        let names = parts.names.clone();
+        let source = source.with_timer(Box::new(move |id| {
+            let labels = [&[("sink", names.to_name(id).to_string())], route.as_slice()].concat();
             let seconds = metrics::histogram!("postrider_read_seconds", &labels);
             Arc::new(move |took| seconds.record(took))
         }));
@@ -118,7 +120,7 @@ impl OpenSource {
             source: Arc::new(source),
             feed: Arc::clone(&store) as _,
             poll,
-            store: Arc::clone(&store).into(),
+            store: parts,
             shown,
             schema_version,
             changes: Vec::new(),

@@ -1,4 +1,4 @@
-//! `config plan` and `consumers rename`, and relays whose files disagree.
+//! `config plan`, `config apply` and `consumers rename`, and relays whose files disagree.
 //!
 //! Invariant: a plan's counts are judged by what the receiver then gets.
 
@@ -115,6 +115,9 @@ fn check_edit(edit: &Edit) {
     assert_eq!(changes.join(" "), edit.changes, "{plan}");
 
     let earlier = receiver.accepted();
+    if edit.changes.contains("renamed") {
+        home.postrider(&["config", "apply", "--yes"]).expect(0);
+    }
     home.postrider(&["run", "--once"]).expect(0);
     let later = receiver.accepted().split_off(earlier.len());
     for (planned, (_, path, _)) in sinks.iter().zip(edit.after) {
@@ -170,14 +173,17 @@ fn a_plan_a_reload_and_a_start_name_the_step_that_keeps_a_renamed_sinks_checkpoi
     home.write("postrider.toml", format_file(&receiver, "", &[UNNAMED, ("", "b", "")]));
     home.postrider(&["config", "check"]).expect(2).expect_stderr(&["consumers rename webhook"]);
     home.write("postrider.toml", format_file(&receiver, "", &[("billing", "a", "")]));
-    for (command, code) in [(&["config", "plan"][..], 8), (&["reload"], 0)] {
-        let text = home.postrider(command).expect(code).out;
-        assert!(text.contains(" get 2 events again") && text.contains(STEP), "{text}");
-    }
-    wait_for_accepted(&receiver, 4);
+    let plan = home.postrider(&["config", "plan"]).expect(8).out;
+    assert!(plan.contains(" get 2 events again") && plan.contains(STEP), "{plan}");
+    assert!(home.postrider(&["reload"]).expect(1).out.contains(STEP));
     stop(relay);
-    home.write("postrider.toml", format_file(&receiver, "", &[("invoices", "a", "")]));
-    home.start(&["run"]).wait_for_line("postrider consumers rename billing invoices");
+    home.postrider(&["init"]).expect(0);
+    home.postrider(&["run"]).expect(1).expect_stderr(&[STEP, "postrider config apply"]);
+    home.postrider(&["config", "apply"]).expect(2).expect_stderr(&["2 events again", "--yes"]);
+    assert_eq!(receiver.accepted().len(), 2);
+    home.postrider(&["config", "apply", "--yes"]).expect(0);
+    home.postrider(&["run", "--once"]).expect(0);
+    assert_eq!(receiver.accepted().len(), 4);
 }
 
 #[test]
@@ -217,9 +223,8 @@ fn a_sink_that_is_renamed_beside_its_relay_keeps_its_place_dead_letters_and_paus
     stop(relay);
     let ids = BTreeSet::from_iter(receiver.accepted().into_iter().map(|one| one.id));
     assert_eq!((ids.len(), receiver.accepted().len()), (5, 5));
-    let guard = home.postrider(&["status", "--config", "old.toml"]).expect(0).out;
-    assert!(guard.contains("renamed to billing") && !guard.contains("remove"), "{guard}");
-    home.postrider(&["config", "plan", "--config", "old.toml"]).expect(8);
+    let plan = home.postrider(&["config", "plan", "--config", "old.toml"]).expect(0).out;
+    assert!(plan.contains("renamed to billing") && plan.contains("unchanged"), "{plan}");
 }
 
 /// Starts a relay whose sink would miss the pending events if it began anew.
@@ -245,45 +250,62 @@ fn a_sink_that_is_renamed_and_renamed_back_gets_each_event_once() {
 }
 
 #[test]
-fn a_sink_that_is_renamed_by_an_interrupted_command_does_not_look_renamed() {
+fn a_sink_that_is_renamed_leaves_its_former_name_to_a_new_sink() {
     let (home, receiver) = (Home::with_outbox(), Receiver::start());
-    let relay = start_from_now(&home, &receiver, "");
-    let rename = home.start(&["consumers", "rename", "webhook", "billing"]);
-    relay.wait_for_line("control set");
-    // A background job of a shell ignores SIGINT, and so do the processes that it starts.
-    rename.send_signal(rustix::process::Signal::KILL);
-    assert_ne!(rename.wait_for_exit(), Some(0));
-    home.postrider(&["resume", "--all"]).expect(0);
-    home.append(&[("k1", "Paid")]);
-    let status = home.postrider(&["status", "--check"]).expect(1).out;
-    assert!(status.contains("consumers rename again"), "{status}");
-    home.write("postrider.toml", format_file(&receiver, "", &[("billing", "a", "from = 'now'")]));
-    home.postrider(&["config", "plan"]).expect(8);
-    let refusal = home.postrider(&["reload"]).expect(1).out;
-    assert!(refusal.contains("first run postrider consumers rename webhook billing"), "{refusal}");
-    stop(relay);
-    home.postrider(&["pause", "--source", "app.db", "--reason", "audit"]).expect(0);
+    stop(start_from_now(&home, &receiver, QUICK));
+    home.postrider(&["pause", "--key", "k2"]).expect(0);
     home.postrider(&["consumers", "rename", "webhook", "billing"]).expect(0);
-    home.postrider(&["config", "plan"]).expect(0);
-    assert_eq!(
-        home.postrider(&["resume"]).expect(0).out.lines().next(),
-        Some("resumed: sink billing")
-    );
-    home.postrider(&["run", "--once"]).expect(0);
-    assert_eq!(receiver.accepted().len(), 2);
+    home.append(&[("k2", "Placed")]);
+    let sinks = [("billing", "a", ""), ("webhook", "b", "")];
+    home.write("postrider.toml", format_file(&receiver, "", &sinks));
+    home.postrider(&["run", "--once"]).expect(6);
+    let mut paths = Vec::from_iter(receiver.accepted().into_iter().map(|one| one.path));
+    paths.sort();
+    assert_eq!(paths, ["/a", "/b", "/b"]);
+    home.postrider(&["consumers", "rename", "webhook", "billing"]).expect(2);
+    home.postrider(&["consumers", "remove", "webhook", "--yes"]).expect(0);
+    let left = home.postrider(&["consumers", "list"]).out;
+    assert!(left.contains("billing") && !left.contains("webhook"), "{left}");
+}
+
+/// The entry is the one that 0.1.3 wrote before it moved the checkpoints.
+#[test]
+fn a_sink_that_is_renamed_by_an_earlier_release_continues_whether_or_not_that_has_finished() {
+    const ENTRY: &str = r#"{"actor":"a","verb":"rename","detail":"","reason":"","controls":[
+        {"control":{"kind":"pause_key","sink":"billing","key":"k2"},"number":1,"actor":"a",
+            "reason":"audit"},
+        {"control":{"kind":"pause","sink":"webhook","partition":null},"number":2,"actor":"a",
+            "reason":"renamed to billing"}]}"#;
+    for (holder, name) in [("webhook", "billing"), ("billing", "billing"), ("billing", "webhook")] {
+        let (home, receiver) = (Home::with_outbox(), Receiver::start());
+        stop(start_from_now(&home, &receiver, QUICK));
+        home.append(&[("k1", "Paid"), ("k2", "Placed")]);
+        let sql = format!(
+            "DELETE FROM postrider_record; DELETE FROM postrider_history;
+            INSERT INTO postrider_history VALUES (2, 0, '{ENTRY}');
+            UPDATE postrider_checkpoint SET consumer = '{holder}'"
+        );
+        Connection::open(home.path("app.db")).expect("opened").execute_batch(&sql).expect(&sql);
+        home.write("postrider.toml", format_file(&receiver, "", &[(name, "a", "from = 'now'")]));
+        home.postrider(&["run", "--once"]).expect(6);
+        assert_eq!(receiver.accepted().len(), 2, "{holder} as {name}");
+        home.postrider(&["resume", "--key", "k2"]).expect(0);
+        home.postrider(&["run", "--once"]).expect(0);
+        assert_eq!(receiver.accepted().len(), 3, "{holder} as {name}");
+    }
 }
 
 #[test]
-fn a_sink_that_is_renamed_keeps_its_name_if_its_pause_ends_meanwhile() {
+fn the_only_relay_gets_another_destination_without_a_step_also_after_a_crash() {
     let (home, receiver) = (Home::with_outbox(), Receiver::start());
-    let relay = start_from_now(&home, &receiver, "");
-    let rename = home.start(&["consumers", "rename", "webhook", "billing"]);
-    relay.wait_for_line("control set");
-    home.postrider(&["resume", "--sink", "webhook"]).expect(0);
-    rename.wait_for_line("nothing was renamed");
-    assert_eq!(rename.wait_for_exit(), Some(1));
-    assert!(!home.postrider(&["consumers", "list"]).out.contains("billing"));
-    stop(relay);
+    let relay = start_from_now(&home, &receiver, QUICK);
+    home.write("postrider.toml", format_file(&receiver, QUICK, &[("", "b", "")]));
+    home.postrider(&["reload"]).expect(0);
+    drop(relay);
+    home.write("postrider.toml", format_file(&receiver, QUICK, &[("", "c", "")]));
+    let _relay = start(&home, "postrider.toml");
+    home.append(&[("k2", "Placed")]);
+    eventually("the event arrives", || receiver.accepted().pop().filter(|one| one.path == "/c"));
 }
 
 #[test]
@@ -318,19 +340,22 @@ fn start_both(home: &Home, files: [String; 2]) -> [RunningProcess; 2] {
     });
     eventually("both relays have joined", || {
         let file = Connection::open(home.path("app.db")).expect("opened");
-        let sql = "SELECT count(*) FROM postrider_relay WHERE group_name NOT LIKE 'postrider/%'";
+        let sql = "SELECT count(*) FROM postrider_relay";
         file.query_row(sql, [], |row| row.get::<_, i64>(0)).ok().filter(|count| *count == 2)
     });
     relays
 }
 
 /// Makes the relays' starts older than any roll-out.
-fn age_history(home: &Home) {
+fn age_relays(home: &Home) {
     let file = Connection::open(home.path("app.db")).expect("opened");
-    file.execute("UPDATE postrider_history SET at_ms = at_ms - 200000", []).expect("aged");
-    // A new entry makes the relays read the history again.
-    home.postrider(&["pause", "--key", "k"]).expect(0);
-    home.postrider(&["resume", "--key", "k"]).expect(0);
+    let sql = "UPDATE postrider_record SET content = json_set(content, '$.since_ms', 0)
+        WHERE kind = 'relay'";
+    file.execute(sql, []).expect("aged");
+    // A new entry makes the relays read each other's records again. They need not write their own.
+    let sql = "INSERT INTO postrider_history SELECT max(number) + 1, at_ms, entry
+        FROM postrider_history";
+    file.execute(sql, []).expect("written");
 }
 
 fn ask_surfaces(home: &Home, relay: &RunningProcess) -> BTreeMap<&'static str, String> {
@@ -345,21 +370,29 @@ fn ask_surfaces(home: &Home, relay: &RunningProcess) -> BTreeMap<&'static str, S
 }
 
 #[test]
-fn relays_with_different_receivers_are_a_problem_once_a_roll_out_would_be_over() {
+fn a_relay_with_another_receiver_needs_an_apply_and_is_a_problem_once_a_roll_out_would_be_over() {
     let (home, receiver) = (Home::with_outbox(), Receiver::start());
-    let files = [UNNAMED, ("", "b", "")].map(|sink| format_file(&receiver, "", &[sink]));
-    let relays = start_both(&home, files);
+    let [own, other] = [UNNAMED, ("", "b", "")].map(|sink| format_file(&receiver, QUICK, &[sink]));
+    home.write("postrider.toml", own);
+    home.write("second.toml", other);
+    let first = start(&home, "postrider.toml");
+    let refused = home.postrider(&["run", "--config", "second.toml"]).expect(1);
+    refused.expect_stderr(&["another destination", "group of its own", "postrider config apply"]);
+    home.postrider(&["config", "plan", "--config", "second.toml"]).expect(8);
+    home.postrider(&["config", "apply", "--config", "second.toml"]).expect(0);
+    let relays = [first, start(&home, "second.toml")];
     relays[0].wait_for_line("metrics and");
-    relays[1].wait_for_line("changed in its destination");
     let fresh = home.postrider(&["status", "--check"]).expect(0).out;
-    assert!(fresh.contains("advice: relays") && fresh.contains("[relays.disagree]"), "{fresh}");
-    age_history(&home);
-    let status = home.postrider(&["status", "--check"]).expect(1).out;
-    assert!(status.contains("different destinations") && status.contains("one file"), "{status}");
+    assert!(fresh.contains("advice: relay") && fresh.contains("[relays.disagree]"), "{fresh}");
     eventually("every surface shows it", || {
+        // A relay writes its record again when it confirms a change.
+        age_relays(&home);
+        std::thread::sleep(std::time::Duration::from_secs(1));
         let surfaces = ask_surfaces(&home, &relays[0]);
         surfaces.values().all(|text| text.contains("relays.disagree")).then_some(())
     });
+    let status = home.postrider(&["status", "--check"]).expect(1).out;
+    assert!(status.contains("another destination") && status.contains("one file"), "{status}");
 }
 
 #[test]
@@ -382,7 +415,7 @@ fn neither_another_secret_nor_another_service_in_its_own_group_is_a_problem() {
         let home = Home::with_outbox();
         let _relays = start_both(&home, [own.clone(), second]);
         home.append(&[("k1", "Placed")]);
-        age_history(&home);
+        age_relays(&home);
         eventually("no warning is left", || {
             let status = home.postrider(&["status", "--check"]);
             assert!(!status.out.contains("relays.disagree"), "{}", status.out);

@@ -85,18 +85,20 @@ fn every_skip_holds_until_it_is_done_or_withdrawn() {
 }
 
 #[test]
-#[ignore = "slow"]
-fn skips_leave_room_for_a_pause() {
+fn thousands_of_skips_leave_room_for_a_pause() {
     let home = configure(&[SQLITE, &format_file_sink("a", "a.jsonl"), QUIET]);
-    home.append(&[("k", "Unwanted"); 200]);
-    let reason = "x".repeat(200);
-    let refusal = list_events(&home).iter().find_map(|event| {
-        let mut words = name_skip(event);
-        words[6] = &reason;
-        Some(home.postrider(&words)).filter(|ended| ended.code != Some(0))
-    });
-    refusal.expect("a limit").expect(2).expect_stderr(&["too many skips", "--withdraw"]);
-    home.postrider(&["pause", "--reason", &reason]).expect(0);
+    home.append(&[("k", "Unwanted"); 2]);
+    let events = list_events(&home);
+    home.postrider(&name_skip(&events[0])).expect(0);
+    let file = rusqlite::Connection::open(home.path("app.db")).expect("opened");
+    let sql = "WITH RECURSIVE copy (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM copy
+            WHERE n < (SELECT 800000 / length(content -> '$.controls[0]') FROM postrider_record))
+        UPDATE postrider_record SET content = json_set(content, '$.controls',
+            (SELECT json_group_array(content -> '$.controls[0]') FROM copy))
+        RETURNING json_array_length(content, '$.controls')";
+    assert!(file.query_row(sql, [], |row| row.get::<_, i64>(0)).expect("copied") > 4_000);
+    home.postrider(&name_skip(&events[1])).expect(1).expect_stderr(&["no room", "withdraw"]);
+    home.postrider(&["pause"]).expect(0);
 }
 
 fn refuse_needless_skips(source: &str, append: impl Fn(&Home, &str)) {

@@ -51,14 +51,15 @@ fn causes_in_controls_and_between_relays_are_named() {
 
     let database = Connection::open(installation.home.path("app.db")).expect("opened");
     database.busy_timeout(crate::harness::DEADLINE).expect("set");
-    let change_newest = |to: &str| {
-        let newest = "number = (SELECT max(number) FROM postrider_history)";
-        let sql = format!("UPDATE postrider_history SET entry = {to} WHERE {newest}");
+    let change = |kind: &str, to: &str| {
+        let first =
+            format!("name = (SELECT min(name) FROM postrider_record WHERE kind = '{kind}')");
+        let sql = format!("UPDATE postrider_record SET content = {to} WHERE {first}");
         database.execute_batch(&sql).expect(&sql);
     };
-    change_newest("replace(entry, '\"version ', '\"version 9')");
+    change("relay", "json_set(content, '$.setup.version', '9')");
     installation.expect("relays.versions");
-    change_newest("'torn'");
+    change("wanted", "'torn'");
     installation.expect("controls.read");
 }
 

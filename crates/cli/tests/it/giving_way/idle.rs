@@ -10,9 +10,9 @@ const LOG: &str = "postgres-wal";
 
 /// Starts a relay for each endpoint. The first one holds the log's only partition.
 fn start_on_log(shop: &Shop<'_>, endpoints: [&Endpoint; 2]) -> [Relay; 2] {
-    let first = shop.start_relay(&endpoints[0].describe_sink("billing"));
+    let first = shop.start_relay(&endpoints[0].describe_way("billing"));
     wait_until("it has the partition", DEADLINE, || first.count_partitions() == 1);
-    let second = shop.start_relay(&endpoints[1].describe_sink("billing"));
+    let second = shop.start_relay(&endpoints[1].describe_way("billing"));
     wait_until("the second is ready", DEADLINE, || second.is_ready());
     expect_flow(shop, &endpoints[0].arrivals);
     [first, second]
@@ -26,7 +26,7 @@ fn a_relay_with_a_refused_token_hands_over_after_one_burst() {
     let arrivals = Arrivals::default();
     let endpoints = [(); 2].map(|()| Endpoint::start(arrivals.clone()));
     let [healthy, faulty] =
-        start_group(&shop, endpoints.each_ref().map(|one| one.describe_sink("billing")));
+        start_group(&shop, endpoints.each_ref().map(|one| one.describe_way("billing")));
     endpoints[1].set_answer(Answer::Refuse(401));
     shop.append(KEYS);
     shop.expect_delivery(&arrivals, 2 * LIMIT);

@@ -62,15 +62,9 @@ fn check_mistake([right, wrong]: [&str; 2], code: &str) {
 
 #[test]
 #[ignore = "slow, needs: postgres"]
-fn a_relay_with_a_wrong_address_is_named() {
+fn a_relay_with_a_wrong_proxy_is_named() {
     let closed = postrider_servers::reserve_address().expect("a port");
-    check_mistake(["url = '", &format!("url = 'http://{closed}/'\n#")], "net.connect");
-}
-
-#[test]
-#[ignore = "slow, needs: postgres"]
-fn a_relay_with_a_wrong_path_gives_way_and_is_named() {
-    check_mistake(["/'", "/event'"], "webhook.path");
+    check_mistake(["url = '", &format!("proxy = 'http://{closed}'\nurl = '")], "net.connect");
 }
 
 #[test]

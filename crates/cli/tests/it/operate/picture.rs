@@ -92,7 +92,7 @@ fn every_relay_shows_a_failing_member_and_the_dead_letters_of_all() {
         assert!(status.contains("7 in all, 1 failing"), "{status}");
     }
 
-    let sql = "SELECT group_concat(relay) FROM postrider_relay";
+    let sql = "SELECT group_concat(content) FROM postrider_record";
     let stored: String = open_control(&fleet).query_row(sql, [], |row| row.get(0)).expect("rows");
     assert!(stored.contains("sqlite.damaged") && !stored.contains("zeta.db"), "{stored}");
     assert!(!stored.contains("not a database"), "{stored}");
@@ -144,8 +144,8 @@ fn the_summaries_of_crashed_relays_do_not_forbid_a_removal() {
         relay.process.wait_for_exit();
     }
     let control = open_control(&fleet);
-    control.execute("DELETE FROM postrider_relay WHERE ttl_ms < 60000", []).expect("expired");
-    let sql = "SELECT count(*) FROM postrider_relay";
+    control.execute("DELETE FROM postrider_relay", []).expect("expired");
+    let sql = "SELECT count(*) FROM postrider_record WHERE kind LIKE 'summary%'";
     assert_ne!(control.query_row(sql, [], |row| row.get::<_, i64>(0)).expect("counted"), 0);
     fleet.home.postrider(&remove).expect(0);
 }

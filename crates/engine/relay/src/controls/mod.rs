@@ -5,12 +5,14 @@
 
 pub(crate) mod filter;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use postrider_core::codes::CONTROLS_READ;
-use postrider_core::{ActiveControl, Backoff, Control, History, Notice, Result, Retry};
+use postrider_core::{
+    ActiveControl, Backoff, Control, Notice, RelayStore, Result, Retry, SinkNames, Wanted, lock,
+};
 use tokio::sync::{Notify, watch};
 
 /// The controls in force, oldest first.
@@ -23,14 +25,41 @@ pub(crate) type Controls = Arc<[ActiveControl]>;
 #[derive(Clone, Default)]
 pub(crate) struct SharedControls {
     pub(crate) latest: watch::Sender<Controls>,
-    /// The number of the newest history entry that was read.
-    pub(crate) entry: Arc<AtomicU64>,
+    /// The revision that was read last.
+    pub(crate) revision: Arc<AtomicU64>,
+    /// The version of what is wanted that `latest` shows.
+    pub(crate) version: watch::Sender<u64>,
+    /// What was read last, with the names into which it is translated.
+    source: Arc<Mutex<(Wanted, SinkNames)>>,
     changed: Arc<Notify>,
 }
 
 impl SharedControls {
     pub(crate) fn subscribe(&self) -> ControlWatch {
         ControlWatch { latest: self.latest.subscribe(), changed: Arc::clone(&self.changed) }
+    }
+
+    /// Tells all tasks the controls under the sinks' present names. Returns whether they differ.
+    pub(crate) fn publish(&self) -> bool {
+        let source = lock(&self.source);
+        let (wanted, names) = &*source;
+        let controls = names.list_controls(wanted);
+        let has_changed = self.latest.send_if_modified(|known| {
+            let has_changed = **known != *controls;
+            for (kind, scope, entry) in list_missing(&controls, known) {
+                tracing::info!(event = "control_set", kind, scope, entry, "control set");
+            }
+            for (kind, scope, entry) in list_missing(known, &controls) {
+                tracing::info!(event = "control_removed", kind, scope, entry, "control removed");
+            }
+            *known = controls.into();
+            has_changed
+        });
+        if has_changed {
+            self.changed.notify_waiters();
+        }
+        self.version.send_if_modified(|it| std::mem::replace(it, wanted.version) != wanted.version);
+        has_changed
     }
 }
 
@@ -53,9 +82,9 @@ impl ControlWatch {
 }
 
 pub(crate) struct ControlReader {
-    history: Arc<dyn History>,
+    store: RelayStore,
     controls: SharedControls,
-    /// The number of the newest history entry that was read, and when the last read was sent.
+    /// The revision that was read last, and when the last read was sent.
     known: Option<(u64, Duration)>,
     retry: Retry,
     /// Why the last read failed, if it did.
@@ -63,21 +92,21 @@ pub(crate) struct ControlReader {
 }
 
 impl ControlReader {
-    pub(crate) fn new(history: Arc<dyn History>, controls: SharedControls) -> Self {
-        let backoff = Backoff::fixed(history.history_poll_interval());
+    pub(crate) fn new(store: RelayStore, controls: SharedControls) -> Self {
+        let backoff = Backoff::fixed(store.history.history_poll_interval());
         let retry = Retry::new("reading the controls", backoff);
-        Self { history, controls, known: None, retry, problem: None }
+        Self { store, controls, known: None, retry, problem: None }
     }
 
     pub(crate) fn get(&self) -> Controls {
         self.controls.latest.borrow().clone()
     }
 
-    /// Returns whether to read the controls again. `reported` is the number of the newest history
-    /// entry, if a recent lease renewal has returned it.
+    /// Returns whether to read the controls again. `reported` is the revision, if a recent lease
+    /// renewal has returned it.
     pub(crate) fn is_due(&self, reported: Option<u64>, now: Duration) -> bool {
         let Some((number, asked_at)) = self.known else { return true };
-        let has_waited = now >= asked_at + self.history.history_poll_interval();
+        let has_waited = now >= asked_at + self.store.history.history_poll_interval();
         match reported {
             // A lower number comes from a lease renewal before the last read, or from a restored
             // database.
@@ -88,10 +117,23 @@ impl ControlReader {
         }
     }
 
+    /// Works like [`read`](Self::read). But if no revision was `reported`, so that nothing suggests
+    /// a change, it first looks for one with a single request.
+    pub(crate) async fn poll(&mut self, reported: Option<u64>, now: Duration) -> Result<bool> {
+        let known = *self.controls.version.borrow();
+        if let (None, None, Some((_, asked_at))) = (reported, &self.problem, &mut self.known)
+            && self.store.read_wanted_version().await.is_ok_and(|version| version == known)
+        {
+            *asked_at = now;
+            return Ok(false);
+        }
+        self.read(now).await
+    }
+
     /// Reads the controls, and returns whether they have changed. It returns an error only until
     /// the first read succeeds; later failures are kept in `problem`.
     pub(crate) async fn read(&mut self, now: Duration) -> Result<bool> {
-        let (number, controls) = match (self.history.latest().await, &mut self.known) {
+        let wanted = match (self.store.read_wanted().await, &mut self.known) {
             (Ok(latest), _) => latest,
             (Err(error), None) => return Err(error),
             (Err(error), Some((_, asked_at))) => {
@@ -105,28 +147,15 @@ impl ControlReader {
         };
         self.retry.record_success();
         self.problem = None;
-        self.known = Some((number, now));
-        self.controls.entry.store(number, Ordering::Relaxed);
-        let has_changed = self.controls.latest.send_if_modified(|known| {
-            let has_changed = **known != *controls;
-            for (kind, scope, entry) in list_missing(&controls, known) {
-                tracing::info!(event = "control_set", kind, scope, entry, "control set");
-            }
-            for (kind, scope, entry) in list_missing(known, &controls) {
-                tracing::info!(event = "control_removed", kind, scope, entry, "control removed");
-            }
-            *known = controls.into();
-            has_changed
-        });
-        if has_changed {
-            self.controls.changed.notify_waiters();
-        }
-        Ok(has_changed)
+        self.known = Some((wanted.revision, now));
+        self.controls.revision.store(wanted.revision, Ordering::Relaxed);
+        *lock(&self.controls.source) = (wanted, self.store.names.clone());
+        Ok(self.controls.publish())
     }
 }
 
-/// Returns the kind, the scope and the history entry's number for each pause, drain and pin that is
-/// in `controls` but not in `others`.
+/// Returns the kind, the scope and the history entry's number for each pause, hold, drain and pin
+/// that is in `controls` but not in `others`.
 fn list_missing(
     controls: &[ActiveControl],
     others: &[ActiveControl],
@@ -135,6 +164,7 @@ fn list_missing(
     for active in controls.iter().filter(|active| !others.contains(active)) {
         let kind = match active.control {
             Control::Pause { .. } | Control::PauseKey { .. } => "pause",
+            Control::Hold { .. } => "hold",
             Control::Drain { .. } => "drain",
             Control::Pin { .. } => "pin",
             // Skips and reloads are logged when they take effect.

@@ -50,6 +50,9 @@ pub(crate) enum WorkExit {
 /// The work on partitions: a relay's or a subscription's.
 #[async_trait]
 pub(crate) trait Work: Send + Sync + 'static {
+    /// Saves where the new consumers start. No partition is acquired before that has succeeded.
+    async fn save_starts(&self) -> Result<()>;
+
     /// Returns the partitions that need a worker, in a stable order.
     async fn list_partitions(&self) -> Result<Vec<PartitionId>>;
 
@@ -96,6 +99,7 @@ pub(crate) struct Coordinator {
     members_read_at: Duration,
     /// Whether startup is complete. After that, no error ends the relay.
     has_started: bool,
+    has_saved_starts: bool,
     listed_at: Duration,
     /// When the leases are next read.
     poll_at: Duration,
@@ -109,7 +113,7 @@ impl Coordinator {
     pub(crate) fn new(context: RenewalContext, work: Arc<dyn Work>) -> Self {
         let RenewalContext { status, store, clock, options, lease_set, news } = context;
         Self {
-            controls: ControlReader::new(Arc::clone(&store.history), status.controls().clone()),
+            controls: ControlReader::new(store.clone(), status.controls().clone()),
             share: Share::default(),
             revision: 0,
             store,
@@ -126,6 +130,7 @@ impl Coordinator {
             joined_at: None,
             members_read_at: Duration::ZERO,
             has_started: false,
+            has_saved_starts: false,
             listed_at: Duration::ZERO,
             poll_at: Duration::ZERO,
             cooldowns: HashMap::new(),
@@ -223,16 +228,20 @@ impl Coordinator {
     /// Acquires or hands over partitions to reach this relay's share. Returns the wait until the
     /// next call.
     async fn rebalance(&mut self, stop: &CancellationToken) -> Result<Duration> {
+        if !self.has_saved_starts {
+            self.work.save_starts().await?;
+            self.has_saved_starts = true;
+        }
         let now = self.clock.elapsed();
         // A relay without a partition has nothing to pause, and may get no more `News`. If polls
         // are rare, it reads the controls with each poll.
-        let are_controls_due = if self.stops.is_empty() && !self.poll_at.is_zero() {
-            now >= self.poll_at && self.controls.is_due(None, now)
-        } else {
-            self.controls.is_due(self.news.get(now).and_then(|news| news.history), now)
-        };
-        if are_controls_due {
-            self.read_controls(now).await?;
+        let is_idle = self.stops.is_empty() && !self.poll_at.is_zero();
+        let reported = self.news.get(now).filter(|_| !is_idle).and_then(|news| news.revision);
+        if (!is_idle || now >= self.poll_at)
+            && self.controls.is_due(reported, now)
+            && self.controls.poll(reported, now).await?
+        {
+            self.update_share();
         }
         let is_aside = *self.status.aside().borrow();
         if is_aside && self.stand_aside(now).await? {

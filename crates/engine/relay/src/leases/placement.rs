@@ -168,7 +168,7 @@ impl<'a> SlotHolder<'a> {
     fn new(placement: &'a Placement, store: RelayStore, started: Duration) -> Self {
         Self {
             placement,
-            controls: ControlReader::new(Arc::clone(&store.history), SharedControls::default()),
+            controls: ControlReader::new(store.clone(), SharedControls::default()),
             store,
             held: BTreeMap::new(),
             relays: Vec::new(),
@@ -239,8 +239,9 @@ impl<'a> SlotHolder<'a> {
             self.held.retain(|_, _| renewals.next() == Some(Renewal::Renewed));
             news = heartbeat.news;
         }
-        if self.controls.is_due(news.as_ref().and_then(|news| news.history), clock.elapsed()) {
-            self.controls.read(clock.elapsed()).await?;
+        let reported = news.as_ref().and_then(|news| news.revision);
+        if self.controls.is_due(reported, clock.elapsed()) {
+            self.controls.poll(reported, clock.elapsed()).await?;
         }
         match news.filter(|news| news.relays.contains(relay)) {
             Some(news) => Ok(news.relays),

@@ -62,7 +62,11 @@ impl Publisher {
             sender: Arc::new(LeaseHolder {
                 // Like the checkpoint, the name does not depend on the group. It must never change,
                 // because the next release has to shut out this one.
-                name: format!("{}\n{}", context.source.identity(), context.writer.consumer),
+                name: format!(
+                    "{}\n{}",
+                    context.source.identity(),
+                    context.writer.store.names.to_id(&context.writer.consumer)
+                ),
                 trust: Arc::clone(&context.trust),
                 clock: Arc::clone(&context.writer.clock),
             }),

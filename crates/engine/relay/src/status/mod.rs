@@ -37,6 +37,9 @@ pub use outcomes::{AttemptCounts, DeliveryLog, RecentDelivery};
 pub(crate) use stuck::OldestFailure;
 pub use stuck::StuckEvent;
 
+/// How often a relay looks whether its paused sinks have finished their calls.
+const DRAIN_POLL: Duration = Duration::from_millis(20);
+
 /// A handle to a relay's status. It can be cloned and read at any time.
 #[derive(Clone)]
 pub struct RelayStatus {
@@ -267,9 +270,34 @@ impl RelayStatus {
         self.inner.controls.latest.subscribe()
     }
 
-    /// Returns the number of the newest history entry that this relay has read.
-    pub fn history_number(&self) -> u64 {
-        self.inner.controls.entry.load(std::sync::atomic::Ordering::Relaxed)
+    /// Returns a number that changes with each action in the history that this relay has noticed.
+    pub fn revision(&self) -> u64 {
+        self.inner.controls.revision.load(Ordering::Relaxed)
+    }
+
+    /// Applies the known controls under the sinks' names as they are pinned now.
+    pub fn refresh_controls(&self) {
+        self.inner.controls.publish();
+    }
+
+    /// Waits until the relay has read another version of what is wanted than `known`, and has
+    /// stopped all that is paused. Returns that version. Cancel-safe.
+    pub async fn wait_until_obeyed(&self, known: u64) -> u64 {
+        let controls = &self.inner.controls;
+        // The channel stays open, because `self` has its sender.
+        let _ = controls.version.subscribe().wait_for(|it| *it != known && *it != 0).await;
+        loop {
+            let version = *controls.version.borrow();
+            let latest = controls.latest.borrow().clone();
+            let is_busy = lock(&self.inner.pipelines).iter().any(|((sink, partition), status)| {
+                status.running.load(Ordering::Relaxed)
+                    && latest.iter().any(|active| active.control.is_pause_of(sink, partition))
+            });
+            if !is_busy {
+                return version;
+            }
+            self.clock.sleep(DRAIN_POLL).await;
+        }
     }
 
     pub(crate) fn set_sinks(&self, sinks: Vec<ConsumerName>) {
@@ -385,8 +413,7 @@ fn sum(
     now: Duration,
 ) -> SinkSnapshot {
     let pauses = controls.iter().filter(|active| {
-        matches!(&active.control, Control::Pause { sink, .. } | Control::PauseKey { sink, .. }
-            if sink == name)
+        active.control.sink() == Some(name) && !matches!(active.control, Control::Skip { .. })
     });
     let own = pipelines.iter().filter(|((sink, _), _)| sink == name);
     let own: Vec<&PipelineStatus> = own.map(|(_, status)| &**status).collect();
@@ -414,7 +441,7 @@ fn sum(
             status.find_read_stall(now).is_some()
                 || (status.measure_stall(now) >= STALL_AFTER && status.is_waiting_for_source())
         }),
-        is_paused: pauses.clone().any(|active| matches!(active.control, Control::Pause { .. })),
+        is_paused: pauses.clone().any(|active| !matches!(active.control, Control::PauseKey { .. })),
         pauses: pauses.count() as u64,
         state: own.iter().fold(SinkState::Flowing, |worst, status| {
             // Show an outage only if its pipeline is running. A pipeline whose partition has moved

@@ -122,7 +122,7 @@ impl StoreWriter {
             }
             StoreOp::RequeueIfResumed { key } => {
                 let pause = Control::PauseKey { sink: consumer.clone(), key: key.clone() };
-                let (_, controls) = store.history.latest().await?;
+                let controls = store.read_controls().await?;
                 if controls.iter().any(|active| active.control == pause) {
                     return Ok(());
                 }

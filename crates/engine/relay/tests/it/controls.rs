@@ -7,7 +7,7 @@ use std::time::Duration;
 use postrider_conformance::samples::{consumer, event, group, number, relay};
 use postrider_core::{
     Action, BatchLimit, Control, DeadLetterFilter, DeadLetterState, DeadLetters, Error, ErrorKind,
-    EventId, Feed, History, Key, Leases, OnFailure, PartitionId, Position, Sink,
+    EventId, Feed, Key, Leases, OnFailure, PartitionId, Position, RelayStore, Sink,
 };
 use postrider_relay::{Relay, SinkOptions};
 use postrider_sink_memory::{Fault, MemorySink};
@@ -26,11 +26,8 @@ async fn set(fixture: &Fixture, controls: &[Control]) {
     let verb = "test".to_owned();
     let reason = "why".to_owned();
     let action = Action { actor, verb, detail: String::new(), reason };
-    let history: &dyn History = &fixture.store;
-    history
-        .record(action, Default::default(), &|old| !controls.contains(old), controls)
-        .await
-        .expect("recorded");
+    let store = RelayStore::from(Arc::new(fixture.store.clone()));
+    store.record(&action, &|old| !controls.contains(old), controls).await.expect("recorded");
 }
 
 fn pause(partition: Option<PartitionId>) -> Control {
@@ -236,14 +233,14 @@ async fn drains_and_pins_move_partitions_without_repeating_events() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn heartbeats_report_controls_and_an_unreadable_history_is_reported() {
+async fn heartbeats_report_controls_and_an_unreadable_record_is_reported() {
     let fixture = Fixture::new(1);
     let reads = Arc::new(AtomicU32::new(0));
     let fails = Arc::new(AtomicBool::new(false));
     let counted = Arc::clone(&reads);
     let failing = Arc::clone(&fails);
     let hook = Arc::new(move |call| {
-        let is_read = call == Call::Other("read_rows");
+        let is_read = call == Call::Other("read_records");
         counted.fetch_add(is_read.into(), Ordering::Relaxed);
         let fails = is_read && failing.load(Ordering::Relaxed);
         (Duration::ZERO, fails.then(|| Error::permanent("no right")))

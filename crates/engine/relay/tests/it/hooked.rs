@@ -12,8 +12,8 @@ use postrider_core::{
     Acquired, Advance, AttemptLog, BatchLimit, Checkpoint, Checkpoints, ConsumerName,
     ConsumerProgress, DeadLetter, DeadLetterFilter, DeadLetterHead, DeadLetterId, DeadLetterState,
     DeadLetters, Error, GroupName, Heartbeat, HeldLease, History, HistoryRow, Key, LeaseInfo,
-    Leases, NewDeadLetter, News, PartitionId, Position, Pruned, RelayId, Result, Retention,
-    RetentionPolicy, Successor, Tally,
+    Leases, NamedRecord, NamedRecords, NewDeadLetter, News, PartitionId, Position, Pruned, RelayId,
+    Result, Retention, RetentionPolicy, Successor, Tally,
 };
 use postrider_store_memory::MemoryStore;
 
@@ -104,9 +104,9 @@ impl Leases for HookedStore {
         let requeued =
             DeadLetterFilter { state: Some(DeadLetterState::Requeued), ..Default::default() };
         let requeued = !self.inner.list(&requeued, None, 1).await?.is_empty();
-        let newest = self.inner.read_rows(None, 1).await?.pop();
-        let history = Some(newest.map_or(0, |row| row.number));
-        Ok(Heartbeat { renewals, news: Some(News { relays, requeued, history }) })
+        let store = postrider_core::RelayStore::from(Arc::new(self.inner.clone()));
+        let revision = Some(store.read_wanted().await?.revision);
+        Ok(Heartbeat { renewals, news: Some(News { relays, requeued, revision }) })
     }
 
     async fn release(&self, lease: &HeldLease) -> Result<()> {
@@ -175,18 +175,18 @@ impl Checkpoints for HookedStore {
         self.inner.count_filtered().await
     }
 
-    async fn rename_consumer(&self, old: &ConsumerName, new: &ConsumerName) -> Result<()> {
-        self.inner.rename_consumer(old, new).await
-    }
-
     async fn progress(&self) -> Result<Vec<ConsumerProgress>> {
         self.run_hook(Call::Other("progress")).await?;
         self.inner.progress().await
     }
 
-    async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool> {
+    async fn remove_consumer(
+        &self,
+        consumer: &ConsumerName,
+        idle: Option<&GroupName>,
+    ) -> Result<bool> {
         self.run_hook(Call::Other("remove_consumer")).await?;
-        self.inner.remove_consumer(consumer).await
+        self.inner.remove_consumer(consumer, idle).await
     }
 }
 
@@ -329,5 +329,21 @@ impl History for HookedStore {
     async fn read_rows(&self, before: Option<u64>, limit: usize) -> Result<Vec<HistoryRow>> {
         self.run_hook(Call::Other("read_rows")).await?;
         self.inner.read_rows(before, limit).await
+    }
+}
+
+#[async_trait]
+impl NamedRecords for HookedStore {
+    async fn read_records(&self, kind: &str) -> Result<Vec<NamedRecord>> {
+        self.run_hook(Call::Other("read_records")).await?;
+        self.inner.read_records(kind).await
+    }
+
+    async fn write_record(&self, kind: &str, name: &str, version: u64, text: &str) -> Result<bool> {
+        self.inner.write_record(kind, name, version, text).await
+    }
+
+    async fn delete_record(&self, kind: &str, name: &str, version: u64) -> Result<()> {
+        self.inner.delete_record(kind, name, version).await
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use postrider_conformance::clock::TokioClock;
 use postrider_conformance::faulty::{FaultInjector, FaultRates, Faulty};
 use postrider_conformance::samples::{group, relay};
-use postrider_core::{Action, Clock, Control, History, RelayStore};
+use postrider_core::{Action, Clock, Control, RelayStore};
 use postrider_relay::{Placement, RelayOptions, Slots, find_slot};
 use postrider_store_memory::MemoryStore;
 use tokio::sync::watch;
@@ -61,11 +61,8 @@ async fn a_stopped_or_drained_relay_hands_over_before_its_leases_expire() {
 
     let [actor, verb, detail, reason] = ["operator", "drain", "", ""].map(str::to_owned);
     let drain = [Control::Drain { group: group("g"), relay: relay("b") }];
-    let history: &dyn History = &fleet.control;
-    history
-        .record(Action { actor, verb, detail, reason }, Default::default(), &|_| false, &drain)
-        .await
-        .unwrap();
+    let store = RelayStore::from(Arc::new(fleet.control.clone()));
+    store.record(&Action { actor, verb, detail, reason }, &|_| false, &drain).await.unwrap();
     assert_eq!(fleet.count_after(3).await, [0, 0, 16]);
     assert!(fleet.slots[1].borrow().is_drained);
 }

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use postrider_conformance::samples::{consumer, event, key};
 use postrider_core::{
     Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, DeadLetterFilter, DeadLetters,
-    ErrorKind, HeldLease, PartitionId, Position, RelayStore, Result, Successor, Tally,
+    ErrorKind, GroupName, HeldLease, PartitionId, Position, RelayStore, Result, Successor, Tally,
 };
 use postrider_sink_memory::Fault;
 use postrider_store_memory::MemoryStore;
@@ -52,16 +52,12 @@ impl Checkpoints for Restorable {
         self.store.count_filtered().await
     }
 
-    async fn rename_consumer(&self, old: &ConsumerName, new: &ConsumerName) -> Result<()> {
-        self.store.rename_consumer(&self.rename(old), &self.rename(new)).await
-    }
-
     async fn progress(&self) -> Result<Vec<ConsumerProgress>> {
         self.store.progress().await
     }
 
-    async fn remove_consumer(&self, name: &ConsumerName) -> Result<bool> {
-        self.store.remove_consumer(&self.rename(name)).await
+    async fn remove_consumer(&self, name: &ConsumerName, idle: Option<&GroupName>) -> Result<bool> {
+        self.store.remove_consumer(&self.rename(name), idle).await
     }
 }
 

@@ -10,7 +10,6 @@ use postrider_host::Reason;
 use postrider_host::control::split_pause;
 use postrider_host::health::Health;
 use postrider_host::progress::{Progress, describe_idle_filters};
-use postrider_host::rename::is_leftover;
 
 use crate::call::Call;
 use crate::html::{
@@ -79,7 +78,7 @@ async fn read(call: &Call) -> ViewResult {
     let mut findings = list_findings(call, progress.as_ref(), advice.as_ref());
     findings.extend(collect(&checklist));
     findings.sort_by_key(|one| ["problem", "warning"].map(|level| one.level != level));
-    let pauses = progress.map(|progress| list_pauses(call, &progress.controls)).unwrap_or_default();
+    let pauses = progress.map(|progress| list_pauses(&progress.controls)).unwrap_or_default();
     Ok(Box::new(Attention { findings, pauses }))
 }
 
@@ -163,7 +162,7 @@ fn collect(checklist: &Checklist) -> Vec<Finding> {
     all
 }
 
-pub(super) fn list_pauses(call: &Call, controls: &[ActiveControl]) -> Vec<Pause> {
+pub(super) fn list_pauses(controls: &[ActiveControl]) -> Vec<Pause> {
     let describe = |active: &ActiveControl| {
         let (sink, partition, key) = split_pause(&active.control)?;
         let scope = active.control.to_string();
@@ -172,7 +171,7 @@ pub(super) fn list_pauses(call: &Call, controls: &[ActiveControl]) -> Vec<Pause>
         let key = key.map(Key::to_string);
         Some(Pause { sink: sink.to_string(), partition, key, scope, origin })
     };
-    controls.iter().filter(|it| !is_leftover(it, &call.config)).filter_map(describe).collect()
+    controls.iter().filter_map(describe).collect()
 }
 
 impl Finding {

@@ -7,8 +7,8 @@ use anyhow::Result;
 use axum::http::StatusCode;
 use postrider_core::DeadLetterState::Skipped;
 use postrider_core::{DeadLetterFilter, DeadLetterId};
-use postrider_host::control::SettleAction;
 use postrider_host::error::SourceContext;
+use postrider_host::settle::SettleAction;
 
 use crate::call::{Call, refuse};
 use crate::grouping::{Selection, scan};

@@ -12,7 +12,7 @@ use postrider_core::{Control, LeaseInfo, PartitionId};
 use postrider_host::build::describe_version;
 use postrider_host::error::SourceContext;
 use postrider_host::health::list_running;
-use postrider_host::reload::find_setup;
+use postrider_host::setups::Setups;
 use postrider_relay::RETENTION_LEASE;
 
 use super::attention::{list_pauses, read_progress};
@@ -31,8 +31,6 @@ use crate::search::is_named;
 
 /// The number of partitions on one page.
 const PAGE_SIZE: usize = 50;
-/// How many history entries are searched for each relay's version and configuration.
-const SETUP_ENTRIES: usize = 50;
 
 pub(super) const PARTITIONS: Page = Page {
     id: "partitions",
@@ -199,11 +197,10 @@ async fn read_relays(call: &Call) -> ViewResult {
     let store = call.store()?;
     let mut leases = read_leases(call).await?;
     leases.retain(|lease| !lease.remaining.is_zero());
-    let history =
-        store.history.list(None, SETUP_ENTRIES).await.source_context("read the history")?;
-    let controls = history.first().map_or(&[][..], |newest| &newest.controls);
+    let controls = store.read_controls().await.source_context("read the controls")?;
+    let setups = Setups::read(store, &call.config.group).await.unwrap_or_default();
     // If the store can't list its relays, the page still shows the relays that hold a lease.
-    let mut ids = list_running(&running.opened, &call.config.group).await.unwrap_or_default();
+    let mut ids = list_running(store, &call.config.group).await.unwrap_or_default();
     ids.extend(leases.iter().map(|lease| lease.holder.clone()));
     ids.extend(call.find_inactive().is_none().then(|| running.id.clone()));
     let known = KnownRelays::new(call);
@@ -217,10 +214,10 @@ async fn read_relays(call: &Call) -> ViewResult {
             0 => "idle",
             _ => "working",
         };
-        let mut own = history.iter().filter(|entry| entry.action.actor == id.as_str());
-        let setup = own.find_map(find_setup).map(str::to_owned);
+        let record = setups.live.iter().find(|record| record.relay == id.as_str());
+        let setup = record.map(|record| record.setup.to_string());
         let is_this = id == running.id;
-        // A member's history records no start of a relay, because the member wakes too often.
+        // A member's relay keeps no record of itself, because the member wakes too often.
         let version =
             if is_this { Some(describe_version()) } else { known.find_version(id.as_str()) };
         let id = id.to_string();
@@ -236,7 +233,7 @@ async fn read_consumers(call: &Call) -> ViewResult {
     let progress = read_progress(call, true).await?;
     let is_counted = call.config.source.adapter.has_outbox();
     let now = progress.now;
-    let sinks = list_sinks(call, Some(&progress), &list_pauses(call, &progress.controls));
+    let sinks = list_sinks(call, Some(&progress), &list_pauses(&progress.controls));
     let consumers = progress.sum_by_consumer().into_iter().map(|(name, total)| Consumer {
         name: name.to_string(),
         is_sink: call.config.sinks.iter().any(|sink| sink.options.name == *name),

@@ -129,7 +129,7 @@ async fn read(call: &Call) -> ViewResult {
         progress.controls = controls;
     }
     let findings = list_findings(call, progress.as_ref(), None);
-    let pauses = progress.as_ref().map(|one| list_pauses(call, &one.controls)).unwrap_or_default();
+    let pauses = progress.as_ref().map(|one| list_pauses(&one.controls)).unwrap_or_default();
     let snapshot = running.map(|running| running.status.snapshot());
     let read_at = running.and_then(|running| running.progress.borrow().at);
     let is_stale = read_at.is_some_and(|at| SystemClock.now().since(at) > STALE_AFTER);

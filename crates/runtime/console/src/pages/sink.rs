@@ -62,8 +62,7 @@ views! {
 async fn read(call: &Call) -> ViewResult {
     let name: ConsumerName = call.params.require("sink")?;
     let progress = read_progress(call, call.params.is_on("cached")).await.ok();
-    let mut pauses =
-        progress.as_ref().map(|one| list_pauses(call, &one.controls)).unwrap_or_default();
+    let mut pauses = progress.as_ref().map(|one| list_pauses(&one.controls)).unwrap_or_default();
     pauses.retain(|pause| pause.sink == name.as_str());
     let mut all = list_sinks(call, progress.as_ref(), &pauses).into_iter().zip(&call.config.sinks);
     let Some((sink, config)) = all.find(|(sink, _)| sink.name == name.as_str()) else {

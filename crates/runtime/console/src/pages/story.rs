@@ -24,7 +24,7 @@ pub(super) async fn read_story(call: &Call, found: &[Match]) -> Result<Vec<Deliv
         return Ok(Vec::new());
     };
     let status = &call.require_running()?.status;
-    let (_, controls) = call.store()?.history.latest().await.unwrap_or_default();
+    let controls = call.store()?.read_controls().await.unwrap_or_default();
     let mut deliveries = find_deliveries(call, entry.key(), found).await?.pop().unwrap_or_default();
     for (delivery, sink) in deliveries.iter_mut().zip(&call.config.sinks) {
         let name = &sink.options.name;

@@ -139,7 +139,7 @@ impl Probe<'_> {
     }
 
     async fn open_source(&self, schema: SchemaOnOpen) -> postrider_core::Result<OpenSource> {
-        run_bounded(self.plan.config.source.open(schema)).await
+        run_bounded(self.plan.config.open(schema)).await
     }
 
     async fn open_writer(&mut self) -> StepResult<Writer> {

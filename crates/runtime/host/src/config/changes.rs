@@ -5,9 +5,8 @@
 //! a URL's query. A URL's path enters only a short hash, from which no token can be recovered.
 
 use postrider_adapter::{STORED_KEYS, SourceAdapter};
-use postrider_core::ConsumerName;
+use postrider_core::{GroupName, SinkMark};
 use postrider_settings::{Section, Value};
-use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::clients::add_files;
@@ -29,24 +28,8 @@ pub(super) fn list_changed_keys(old: &Section, new: &Section) -> Vec<&'static st
     changed.map(|((key, _), _)| key.name).collect()
 }
 
-/// What a relay records of a sink, for comparing it with another relay's or with a file's. The
-/// fields are a stored format.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SinkMark {
-    pub(crate) name: ConsumerName,
-    pub(crate) kind: String,
-    /// A hash of where the events go. `None` if an `env:` or `file:` value was not looked up.
-    pub(crate) destination: Option<String>,
-    /// The same without a file's name. Relays must agree on it, but each needs a file of its own.
-    pub(crate) receiver: String,
-    /// A hash of the filter.
-    pub(crate) filter: String,
-    /// A hash of the settings, without the name, the start, secrets and paths.
-    pub(crate) settings: String,
-}
-
 impl SinkConfig {
-    fn mark(&self) -> SinkMark {
+    fn mark(&self, group: &GroupName) -> SinkMark {
         let AdapterSection { kind, section, .. } = &self.chosen;
         let settings = section.clone().without("name").without("from");
         let receiver = self.hash_receiver();
@@ -58,6 +41,7 @@ impl SinkConfig {
         let destination = hash_text(receiver.clone() + &file.unwrap_or_default());
         SinkMark {
             name: self.options.name.clone(),
+            group: group.clone(),
             kind: (*kind).to_owned(),
             destination: section.unresolved.is_empty().then_some(destination),
             receiver,
@@ -94,7 +78,7 @@ fn find_place(destination: &str) -> &str {
 impl Config {
     /// Returns the marks of the sinks, in the order of the file.
     pub(crate) fn mark_sinks(&self) -> Vec<SinkMark> {
-        self.sinks.iter().map(SinkConfig::mark).collect()
+        self.sinks.iter().map(|sink| sink.mark(&self.group)).collect()
     }
 
     /// Returns the names of the `[source]` settings that have another value in `new`, which must be

@@ -38,7 +38,6 @@ use postrider_adapter::Kinds;
 use postrider_settings::{ENVIRONMENT, Lookup, Problem, Problems, find_choice};
 
 pub use admin::{AdminConfig, Listen, USUAL};
-pub(crate) use changes::SinkMark;
 pub use deployment::{Deployment, load, load_deployment, load_route};
 pub use file::read_text;
 pub use fleet_settings::FleetConfig;

@@ -103,9 +103,24 @@ impl<A: ?Sized> Clone for AdapterSection<A> {
     }
 }
 
-impl AdapterSection<dyn SourceAdapter> {
-    /// Connects, and checks or migrates the tables.
+impl Config {
+    /// Connects to the source, checks or migrates its tables, and finds this file's sinks there.
     pub async fn open(&self, schema: SchemaOnOpen) -> Result<OpenSource, Error> {
+        let opened = self.source.open(schema).await?.with_names();
+        let wanted = match opened.store.read_wanted().await {
+            Err(error) if error.is_retryable() => return Err(error),
+            // A reader's login may not read the record, and the doctor must open a damaged one.
+            // Whatever depends on the record reads it again, and reports the error.
+            read => read.unwrap_or_default(),
+        };
+        opened.store.names.pin(wanted.bind(self.mark_sinks()), None);
+        opened.store.names.learn(&wanted);
+        Ok(opened)
+    }
+}
+
+impl AdapterSection<dyn SourceAdapter> {
+    async fn open(&self, schema: SchemaOnOpen) -> Result<OpenSource, Error> {
         let Self { adapter, section, .. } = self;
         let shown = adapter.describe(section);
         adapter.open(Opening { section, schema, clock: Arc::new(SystemClock), shown }).await

@@ -37,9 +37,8 @@ pub(super) fn list_fixed_sections() -> [(&'static str, &'static str, Vec<&'stati
 /// Where events go. Each sink has its own checkpoints.
 #[derive(Settings)]
 pub(super) struct DeliveryConfig {
-    /// The sink's unique name; the default is its kind. Checkpoints are stored under this name, so
-    /// run `postrider consumers rename` before you change it. Otherwise the sink starts anew, at
-    /// `from`.
+    /// The sink's unique name; the default is its kind. The database knows the sink by this name,
+    /// so run `postrider consumers rename` before you change it.
     pub(super) name: Option<String>,
     /// Where a sink without a checkpoint starts: `oldest`, `now`, a time, an age or a position.
     /// With `postgres-wal`, this setting is required and must be `oldest` or `now`. With

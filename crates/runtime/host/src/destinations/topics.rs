@@ -101,7 +101,7 @@ async fn list_starts(
 ) -> Result<VecDeque<(PartitionId, Position)>> {
     let OpenSource { feed, store, log, .. } = opened;
     let name = &sink.options.name;
-    let partitions = feed.partitions(name).await?;
+    let partitions = opened.list_feed_partitions(name).await?;
     let oldest = feed.whole().map_or_else(|| partitions.clone(), |whole| vec![whole]);
     let mut starts = VecDeque::from_iter(oldest.into_iter().map(|one| (one, Position::START)));
     // A position in the log is none in the feed.

@@ -133,7 +133,7 @@ impl AwakeRelay {
         let is_disconnected = lasting.is_some_and(|fault| {
             fault.sink.is_none() && (fault.cause.is_some() || fault.lasted >= SILENT_FOR)
         });
-        let has_controls = has_joined || status.history_number() > 0;
+        let has_controls = has_joined || status.revision() > 0;
         let controls = has_controls.then(|| status.watch_controls().borrow().clone());
         Some(Observation { activity, is_disconnected, controls })
     }

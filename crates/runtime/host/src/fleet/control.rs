@@ -7,9 +7,8 @@ use std::sync::atomic::Ordering;
 use anyhow::Result;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use postrider_core::{Action, History, Notice};
+use postrider_core::{Action, Notice, RelayStore};
 use postrider_relay::{Placement, RelayOptions, Slots, SystemClock};
-use serde_json::Value as Json;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -18,7 +17,8 @@ use super::context::{Message, ReloadResult};
 use super::roster::ConfigWatcher;
 use super::sharing::Participant;
 use crate::config::{Config, FleetTemplate};
-use crate::history_format::{STARTED, format_detail, format_request_reason};
+use crate::history_format::{RelaySetup, STARTED, format_detail, format_request_reason};
+use crate::presence::Presence;
 use crate::reload::{RECORD_TIMEOUT, find_request};
 use crate::start::{generate_relay_id, wait_for_source};
 
@@ -51,15 +51,15 @@ pub(super) fn join(
     Ok(Box::pin(async move {
         let show = |problem| context.board().set_problem(Concern::OpeningControl, problem);
         let report = |why: Notice| show(Some(why.prefixed("cannot use the control database: ")));
-        let (sender, history) = oneshot::channel();
-        let (lease_sender, leases) = oneshot::channel();
+        let (sender, for_answers) = oneshot::channel();
+        let (share_sender, for_sharing) = oneshot::channel();
         let open = wait_for_source(&control, &route, &report).then(async |opened| {
             show(None);
-            // If reading the history fails, an old request looks new and causes one needless
+            // If reading the controls fails, an old request looks new and causes one needless
             // reload.
-            let latest = opened.store.history.latest().await.unwrap_or_default();
-            let _ = sender.send((Arc::clone(&opened.store.history), latest.1));
-            let _ = lease_sender.send(Arc::clone(&opened.store.leases));
+            let controls = opened.store.read_controls().await.unwrap_or_default();
+            let _ = sender.send((opened.store.clone(), controls));
+            let _ = share_sender.send(opened.store.clone());
             opened.store
         });
         let follow = async {
@@ -68,16 +68,22 @@ pub(super) fn join(
             }
         };
         let answer = async {
-            let Ok((history, controls)) = history.await else { return };
+            let Some(Ok((store, controls))) = stop.run_until_cancelled(for_answers).await else {
+                return;
+            };
             let handled = find_request(&controls, &this.group);
-            this.record(&history, STARTED, setup, String::new()).await;
-            this.answer_reloads(&history, requests, handled).await;
+            let mut presence = Presence::new(&store, &this.relay, &this.group);
+            let answering = async {
+                this.record((&store, &mut presence), STARTED, setup, String::new()).await;
+                this.answer_reloads(&store, &mut presence, requests, handled).await;
+            };
+            stop.run_until_cancelled(answering).await;
+            presence.withdraw().await;
         };
         let share = async {
-            let Some(Ok(leases)) = stop.run_until_cancelled(leases).await else { return };
-            this.share(leases, &stop).await;
+            let Some(Ok(store)) = stop.run_until_cancelled(for_sharing).await else { return };
+            this.share(&store, &stop).await;
         };
-        let answer = stop.run_until_cancelled(answer);
         tokio::join!(placement.run(open, stop.clone()), follow, answer, share);
     }))
 }
@@ -87,7 +93,8 @@ impl Participant {
     /// there.
     async fn answer_reloads(
         &self,
-        history: &Arc<dyn History>,
+        store: &RelayStore,
+        presence: &mut Presence,
         mut slots: watch::Receiver<Slots>,
         mut handled: Option<u64>,
     ) {
@@ -109,21 +116,31 @@ impl Participant {
                     let last = last_reload.borrow_and_update().clone();
                     let Some(ReloadResult { request, verb, detail }) = last else { continue };
                     let reason = (request != 0).then(|| format_request_reason(request));
-                    self.record(history, verb, detail, reason.unwrap_or_default()).await;
+                    self.record((store, presence), verb, detail, reason.unwrap_or_default()).await;
                 }
                 else => return,
             }
         }
     }
 
-    async fn record(&self, history: &Arc<dyn History>, verb: &str, detail: String, reason: String) {
+    async fn record(
+        &self,
+        (store, presence): (&RelayStore, &mut Presence),
+        verb: &str,
+        detail: String,
+        reason: String,
+    ) {
+        let setup = detail.split(';').next().and_then(RelaySetup::parse);
         let action = Action { actor: self.relay.to_string(), verb: verb.into(), detail, reason };
+        let record = async {
+            if let Some(setup) = setup {
+                presence.renew(setup);
+                presence.post().await?;
+            }
+            store.record(&action, &|_| false, &[]).await
+        };
         // A failure is ignored, because `Placement`, which leases the slots, reports a database
         // that does not answer.
-        let _ = tokio::time::timeout(
-            RECORD_TIMEOUT,
-            history.record(action, Json::Null, &|_| false, &[]),
-        )
-        .await;
+        let _ = tokio::time::timeout(RECORD_TIMEOUT, record).await;
     }
 }

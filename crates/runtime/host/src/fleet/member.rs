@@ -154,10 +154,17 @@ impl LocalMember {
                 return Ok(CheckOutcome::Outdated);
             }
             let template = spec.template();
-            let sinks = Vec::from_iter(template.sinks.iter().map(|sink| sink.options.name.clone()));
-            let found = checker.finder.find_work(&sinks, template.relay.retention).await;
-            let Some(found) = found.map_err(|error| error.to_notice())? else {
-                return Ok(CheckOutcome::Unknown);
+            let names = Vec::from_iter(template.sinks.iter().map(|sink| sink.options.name.clone()));
+            // Only the answer tells whether a sink has been renamed, and has another identity.
+            let mut ids = names.clone();
+            let found = loop {
+                let found = checker.finder.find_work(&ids, template.relay.retention).await;
+                let Some(found) = found.map_err(|error| error.to_notice())? else {
+                    return Ok(CheckOutcome::Unknown);
+                };
+                if std::mem::replace(&mut ids, found.wanted.identify(&names)) == ids {
+                    break found;
+                }
             };
             // If the outbox belongs to another member, start the relay: it checks the owner too,
             // and reports the problem.
@@ -180,8 +187,9 @@ impl LocalMember {
             self.gauges.retain(|(series, _)| series.0 != "postrider_later_events");
         }
         let has_unread = self.gauges.iter().any(|(one, _)| one.0 == "postrider_rows_unaccounted");
-        let has_figures =
-            found.parked > 0 || found.controls.iter().any(is_pause) || !self.gauges.is_empty();
+        let has_figures = found.parked > 0
+            || found.wanted.controls.iter().any(is_pause)
+            || !self.gauges.is_empty();
         let counts = (found.parked, found.history);
         let has_changed = self.last_check.replace(counts) != Some(counts);
         WorkSummary {

@@ -30,8 +30,8 @@ const SLEEPER_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, Default)]
 struct Signs {
     finished: u64,
-    /// The number of the history's newest entry. An operator's change of dead letters adds one.
-    history: u64,
+    /// It changes with each action of an operator, such as a change of dead letters.
+    revision: u64,
     /// Whether a sink is paused or has events in hand, so that its backlog can grow unseen.
     is_holding_back: bool,
     /// Whether there are pending events or dead letters, which finished events would change.
@@ -47,7 +47,7 @@ impl Signs {
         let is_paused = controls.iter().any(|it| matches!(it.control, Control::Pause { .. }));
         Self {
             finished: sinks.iter().map(|it| it.published + it.parked + it.filtered).sum(),
-            history: running.status.history_number(),
+            revision: running.status.revision(),
             is_holding_back: is_paused || sinks.iter().any(|sink| sink.outstanding > 0),
             has_figures: has_rows || sinks.iter().any(|sink| sink.parked > 0),
         }
@@ -55,7 +55,7 @@ impl Signs {
 
     /// Returns whether a count may differ from one that was made at `before`.
     fn may_differ_from(self, before: Self) -> bool {
-        let has_moved = (self.finished, self.history) != (before.finished, before.history);
+        let has_moved = (self.finished, self.revision) != (before.finished, before.revision);
         self.is_holding_back || (has_moved && self.has_figures)
     }
 }
@@ -130,12 +130,12 @@ mod tests {
     use super::*;
 
     const PARKED: Signs =
-        Signs { finished: 5, history: 2, is_holding_back: false, has_figures: true };
+        Signs { finished: 5, revision: 2, is_holding_back: false, has_figures: true };
 
     #[test]
     fn work_an_operators_change_and_a_pause_each_cause_a_count() {
         assert!(Signs { finished: 6, ..PARKED }.may_differ_from(PARKED));
-        assert!(Signs { history: 3, ..PARKED }.may_differ_from(PARKED));
+        assert!(Signs { revision: 3, ..PARKED }.may_differ_from(PARKED));
         let paused = Signs { is_holding_back: true, ..Signs::default() };
         assert!(paused.may_differ_from(paused));
     }

@@ -16,9 +16,10 @@ use super::context::{Context, Message, ReloadResult};
 use super::size::RecentSize;
 use super::spec::{Address, Roster, Spec, is_process_key};
 use crate::config::{Config, Deployment, MemberList, Requirement, load_deployment};
+use crate::error::log_notice;
 use crate::history_format::{RELOADED, RELOADED_PARTLY, format_detail};
 use crate::reload::{report_failure, report_restart};
-use crate::start::{Observer, RouteOptions, log_notice};
+use crate::start::{Observer, RouteOptions};
 
 /// The settings of `[fleet]` that a reload applies. The others need a restart.
 const LIVE_KEYS: [&str; 3] = ["fleet.folder", "fleet.query", "fleet.refresh_every"];

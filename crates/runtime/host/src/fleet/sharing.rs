@@ -5,17 +5,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use postrider_core::{Backoff, Code, GroupName, Leases, RelayId, Result, Retry};
+use postrider_core::{Backoff, Code, GroupName, Leases, RelayId, RelayStore, Result, Retry};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::board::MemberState;
 use super::context::Context;
 use super::summary::{Counts, Report, SUBJECT, format_summary, parse_summary};
-use crate::bulletin::{Bulletin, ROUND, hash_text};
+use crate::bulletin::{Bulletin, ROUND, format_kind};
 
 /// How often a relay looks for changed figures, which it posts without waiting for the next round.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How long a summary counts. Only those of live relays are used, so an idle relay rarely writes.
+const SUMMARY_TTL: Duration = Duration::from_secs(3_600);
 
 /// This relay in the control database.
 pub(super) struct Participant {
@@ -29,10 +31,9 @@ pub(super) struct Participant {
 
 impl Participant {
     /// Exchanges summaries until `stop`, and then deletes this relay's.
-    pub(super) async fn share(&self, leases: Arc<dyn Leases>, stop: &CancellationToken) {
-        let bulletin =
-            Bulletin::new(Arc::clone(&leases), &self.group, SUBJECT, self.relay.as_str());
-        let Some(mut bulletin) = bulletin else { return };
+    pub(super) async fn share(&self, store: &RelayStore, stop: &CancellationToken) {
+        let kind = format_kind(SUBJECT, &self.group);
+        let mut bulletin = Bulletin::new(store, kind, self.relay.as_str(), SUMMARY_TTL);
         let share = async {
             let began = Instant::now();
             let mut rounds = tokio::time::interval_at(began + ROUND, ROUND);
@@ -45,7 +46,7 @@ impl Participant {
                     () = self.wait_for_change(&posted) => {}
                 }
                 posted = self.list_figures();
-                match self.exchange(&mut bulletin, &*leases).await {
+                match self.exchange(&mut bulletin, &*store.leases).await {
                     Ok(()) => retry.record_success(),
                     Err(error) => {
                         // The next round is the retry, so the wait is not needed.
@@ -86,7 +87,7 @@ impl Participant {
         let reports = self.context.board().list_reports();
         let postings = bulletin.exchange(&format_summary(&facts, &reports)).await?;
         let summaries = Vec::from_iter(peers.into_iter().filter_map(|relay| {
-            let summary = parse_summary(postings.get(&hash_text(relay.as_str()))?, &self.codes)?;
+            let summary = parse_summary(postings.get(relay.as_str())?, &self.codes)?;
             Some((relay, summary))
         }));
         let is_complete = self.context.board().take_summaries(&summaries);

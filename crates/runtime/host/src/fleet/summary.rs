@@ -13,7 +13,7 @@ use super::board::MemberState;
 use crate::bulletin::{Posting, hash_text};
 
 /// The subject under which summaries are posted.
-pub(super) const SUBJECT: &str = "summaries-1";
+pub(super) const SUBJECT: &str = "summary";
 
 /// A stored [`Report`], in the order of its fields.
 type StoredReport = (String, Option<String>, Option<[u64; 4]>, bool, bool);

@@ -383,7 +383,7 @@ impl Supervisor {
         self.update(id, |member, entry, row| match check {
             Ok(CheckOutcome::Found(found)) => {
                 member.has_tables = row.failure.is_none();
-                if member.take_reload_request(&found.controls) {
+                if member.take_reload_request(&found.wanted.controls) {
                     context.reload.notify_one();
                 }
                 if found.pending.is_empty() {

@@ -19,7 +19,7 @@ mod witness;
 use std::sync::Arc;
 use std::time::Duration;
 
-use postrider_core::{Level, Notice, codes};
+use postrider_core::{ActiveControl, Control, Level, Notice, codes};
 use postrider_relay::STALL_AFTER;
 use tokio::time::{Instant, sleep};
 
@@ -30,8 +30,9 @@ use crate::reason::{Reason, merge_reasons};
 use crate::running::RunningRelay;
 use crate::setups::Setups;
 
+pub use crate::bulletin::list_running;
 pub use discards::describe_discards;
-pub use reports::{list_running, read_reasons};
+pub use reports::read_reasons;
 pub use sink::{RecentAttempts, SinkCondition};
 pub use stored::{describe_fresh_conflict, read_warnings};
 
@@ -148,19 +149,22 @@ pub(crate) async fn watch_setups(route: RouteHandle, running: RunningRelay) {
         let rows = Arc::clone(&running.progress.borrow().rows);
         let has_strays = rows.iter().any(|row| config.is_stray(&row.consumer));
         let members = running.status.list_members();
-        let has_others = running.setups.borrow().has_other_groups();
-        if members.len() < 2 && !has_strays && !has_others {
+        let known = running.setups.borrow().clone();
+        let is_held = |it: &ActiveControl| matches!(it.control, Control::Hold { .. });
+        let has_held = running.status.watch_controls().borrow().iter().any(is_held);
+        let has_others = !known.others.is_empty();
+        if members.len() < 2 && !has_strays && !has_others && !has_held {
             running.setups.send_replace(Arc::default());
             seen = None;
             continue;
         }
-        let now = (running.status.history_number(), members, has_strays);
+        let now = (running.status.revision(), members, has_strays);
         // Nothing tells this relay when a relay of another group has stopped.
         let is_due = |(before, at): &(_, Instant)| {
             *before != now || (has_others && at.elapsed() >= READ_OTHER_GROUPS_EVERY)
         };
         if seen.as_ref().is_none_or(is_due)
-            && let Ok(setups) = Setups::read(&running.opened, &config.group, has_strays).await
+            && let Ok(setups) = Setups::read(&running.opened.store, &config.group).await
         {
             running.setups.send_replace(Arc::new(setups));
             seen = Some((now, Instant::now()));

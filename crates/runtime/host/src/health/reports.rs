@@ -6,12 +6,12 @@
 //! Invariant: a relay writes only while it or a peer has trouble, and otherwise reads only while it
 //! lacks a partition. So a healthy relay that runs alone sends no statement.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use postrider_adapter::OpenSource;
-use postrider_core::{ConsumerName, GroupName, RelayId, Result, codes};
+use postrider_core::{ConsumerName, GroupName, Result, codes};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -20,14 +20,15 @@ use tokio_util::sync::CancellationToken;
 use super::reach::{Reach, Reaches, SinkProbes, is_unchecked};
 use super::sink::{RecentAttempts, SinkCondition};
 use super::witness::Witness;
-use crate::bulletin::{Bulletin, Posting, Postings, ROUND, describe_failure};
+use crate::bulletin::{Bulletin, HEALTH, Posting, ROUND, describe_failure};
 use crate::config::Config;
 use crate::reason::{Reason, merge_reasons};
 use crate::running::RunningRelay;
 
-/// The subject of the postings. The head is the relay's id. A detail is a [`Witness`], or a JSON
+/// The other relays' postings. The head is the relay's id. A detail is a [`Witness`], or a JSON
 /// array, whose length tells which field of a [`Report`] it belongs to.
-const SUBJECT: &str = "health-1";
+type Postings = BTreeMap<String, Posting>;
+
 /// The time after which a round is given up, so that a database that hangs leaves no old fault.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -58,26 +59,11 @@ impl Report {
     }
 }
 
-/// An error gives no postings, because the caller's other reads report a failing database.
-async fn read_postings(opened: &OpenSource, group: &GroupName) -> Postings {
-    let bulletin = Bulletin::new(Arc::clone(&opened.store.leases), group, SUBJECT, "");
-    let Some(bulletin) = bulletin else { return Postings::new() };
-    bulletin.read().await.unwrap_or_default()
-}
-
-/// Returns a group's live relays, and those that stand aside.
-///
-/// # Errors
-/// When the database fails.
-pub async fn list_running(opened: &OpenSource, group: &GroupName) -> Result<BTreeSet<RelayId>> {
-    let live = opened.store.leases.relays(group).await?;
-    let postings = read_postings(opened, group).await.into_values();
-    Ok(postings.filter_map(|posting| RelayId::new(posting.head).ok()).chain(live).collect())
-}
-
 /// Returns the lasting faults that a group's relays have posted, one for each cause.
 pub async fn read_reasons(opened: &OpenSource, config: &Config, group: &GroupName) -> Vec<Reason> {
-    let postings = read_postings(opened, group).await;
+    // An error is ignored, because the caller's other reads report a failing database.
+    let bulletin = Bulletin::about(&opened.store, group, HEALTH, "");
+    let postings: Postings = bulletin.read().await.unwrap_or_default();
     let faults = postings.values().flat_map(|posting| Report::parse(posting, config).faults);
     let mut reasons = merge_reasons(faults.map(|(reason, _)| reason).collect());
     reasons.retain(Reason::is_lasting);
@@ -93,8 +79,8 @@ pub(crate) async fn share(
     idle_poll: Duration,
     stop: CancellationToken,
 ) {
-    let leases = Arc::clone(&relay.opened.store.leases);
-    let mut bulletin = Bulletin::new(leases, &current.borrow().group, SUBJECT, relay.id.as_str());
+    let mut bulletin =
+        Bulletin::about(&relay.opened.store, &current.borrow().group, HEALTH, relay.id.as_str());
     let rounds = async {
         let mut pause = ROUND;
         loop {
@@ -105,9 +91,8 @@ pub(crate) async fn share(
             let config = current.borrow().clone();
             let details = format_details(&relay, &config, &probes.update(&relay.peers.borrow()));
             pause = if details.is_empty() { ROUND.max(idle_poll) } else { ROUND };
-            let Some(bulletin) = &mut bulletin else { continue };
             // An error is ignored, because the relay itself reports a database that fails.
-            let round = timeout(ROUND_TIMEOUT, exchange(&relay, details, bulletin)).await;
+            let round = timeout(ROUND_TIMEOUT, exchange(&relay, details, &mut bulletin)).await;
             let postings = round.ok().and_then(Result::ok).unwrap_or_default();
             let peers = postings.values().map(|posting| Report::parse(posting, &config));
             relay.peers.send_replace(peers.collect());
@@ -116,9 +101,7 @@ pub(crate) async fn share(
         }
     };
     stop.run_until_cancelled(rounds).await;
-    if let Some(bulletin) = &mut bulletin {
-        bulletin.withdraw().await;
-    }
+    bulletin.withdraw().await;
 }
 
 async fn exchange(

@@ -73,7 +73,7 @@ pub async fn describe_fresh_conflict(opened: &OpenSource, progress: &Progress) -
     if progress.relays.is_empty() {
         return None;
     }
-    let setups = Setups::read(opened, &progress.group, false).await.ok()?;
+    let setups = Setups::read(&opened.store, &progress.group).await.ok()?;
     setups.describe_fresh_conflict(progress.now)
 }
 

@@ -59,13 +59,15 @@ impl Counter<'_> {
             return Ok(is_known.then_some(Count { events: total.pending, is_whole: true }));
         }
         let deadline = Instant::now() + self.time;
-        let first = feed.partitions(consumer).await?.into_iter();
+        let first = self.opened.list_feed_partitions(consumer).await?.into_iter();
         let mut partitions = Vec::from_iter(first.map(|id| (id, sink.options.from.clone())));
         let mut count = Count { events: 0, is_whole: true };
         let mut at = 0;
         while let Some((partition, from)) = partitions.get(at).cloned() {
             at += 1;
-            let mut after = match store.checkpoints.checkpoint(consumer, &partition).await? {
+            // A checkpoint in the feed means nothing to a reader of the log.
+            let checkpoint = store.checkpoints.checkpoint(consumer, &partition).await?;
+            let mut after = match checkpoint.filter(|_| log.is_none()) {
                 Some(checkpoint) => checkpoint.position,
                 None => from.locate(&**feed, &partition).await?,
             };
@@ -87,6 +89,16 @@ impl Counter<'_> {
             }
         }
         Ok(Some(count))
+    }
+
+    /// Counts the events that wait for `consumer` in the feed, if the source reads the log instead.
+    pub(super) async fn count_left_in_feed(&self, consumer: &ConsumerName) -> Result<u64> {
+        let Some(table) = self.opened.log.as_ref().and_then(|log| log.table_store()) else {
+            return Ok(0);
+        };
+        let (rows, id) =
+            (table.checkpoints.progress().await?, self.opened.store.names.to_id(consumer));
+        Ok(rows.iter().filter(|row| row.consumer == id).map(|row| row.pending).sum())
     }
 
     /// Counts the events that pass the filter, and whose key no dead letter blocks.

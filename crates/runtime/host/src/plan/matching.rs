@@ -4,9 +4,7 @@
 
 use std::fmt;
 
-use postrider_core::ConsumerName;
-
-use crate::config::SinkMark;
+use postrider_core::{ConsumerName, SinkMark};
 
 /// How a sink differs from what the database records.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -125,6 +123,7 @@ mod tests {
                 let (name, destination) = sink.split_once('=').unwrap();
                 SinkMark {
                     name: name.parse().unwrap(),
+                    group: "default".parse().unwrap(),
                     kind: "webhook".to_owned(),
                     destination: Some(destination.to_owned()),
                     receiver: String::new(),

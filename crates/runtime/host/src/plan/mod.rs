@@ -1,31 +1,30 @@
 //! Says what a configuration will do, by comparing it with what the database records. `postrider
 //! config plan`, a reload and a starting relay all report this.
 //!
-//! Invariant: nothing is written, and no finding keeps a relay from starting.
+//! Invariant: nothing is written.
 
 mod count;
 mod matching;
-mod starts;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use postrider_adapter::OpenSource;
-use postrider_core::{ActiveControl, ConsumerName, ErrorKind, Notice, Result, codes, pluralise};
+use postrider_core::{
+    ActiveControl, ConsumerName, ErrorKind, Notice, Result, SinkMark, codes, pluralise,
+};
 
-use crate::config::{Config, SinkConfig, SinkMark};
-use crate::control::{describe_pause, split_pause};
+use crate::admission::{Comparison, describe_rename_remedy, list_recorded};
+use crate::config::{Config, SinkConfig};
+use crate::error::log_notice;
+use crate::pauses::describe_pause;
 use crate::progress::{Total, describe_stray, sum_by_consumer};
 use crate::reason::quote_word;
-use crate::rename::{
-    SLOT_HAS_NAME, follow_renames, is_half_renamed, is_rename_begun, is_rename_guard,
-};
 use crate::setups::Setups;
-use crate::start::log_notice;
+use crate::starts::find_bad_start;
 pub use count::Count;
 use count::Counter;
 pub use matching::Change;
-pub(crate) use starts::find_bad_start;
 
 /// How long a relay counts the events of a new sink. Delivery waits meanwhile.
 const RELAY_COUNT_TIME: Duration = Duration::from_millis(500);
@@ -49,7 +48,7 @@ pub struct SinkPlan {
     pub send: Option<Count>,
     /// How many of those its destination has had already, at most.
     pub again: u64,
-    /// The events that wait for the former name, and that the new name starts behind.
+    /// The events that wait for the former name or source, and that the sink starts behind.
     pub skipped: u64,
     /// The dead letters under this name, or under the former one.
     pub dead_letters: u64,
@@ -83,16 +82,25 @@ impl Plan {
     /// # Errors
     /// When the database fails, or a new sink's start lies outside the kept events.
     pub async fn read(opened: &OpenSource, config: &Config, count_time: Duration) -> Result<Self> {
-        if let Some(notice) = find_bad_start(opened, config).await? {
+        if let Some(notice) = find_bad_start(opened, &Vec::from_iter(&config.sinks)).await? {
             return Err(notice.to_error(ErrorKind::Permanent));
         }
-        let mut plan = Self::compare(opened, config, None, count_time, Stage::Before).await?;
+        let wanted = opened.store.read_wanted().await?;
+        let sinks = wanted.bind(config.mark_sinks());
+        let before = list_recorded(&wanted, &config.group, &sinks);
+        let mut plan = Self::compare(opened, config, before, count_time, Stage::Before).await?;
+        let comparison = Comparison { config, sinks: &sinks, setups: &plan.setups };
+        if plan.warnings.iter().all(|notice| notice.code != Some(codes::SINK_RENAMED)) {
+            plan.warnings.extend(comparison.find_rename(opened).await?);
+        }
+        plan.warnings.extend(comparison.find_split());
+        plan.add_pauses(&opened.store.names.list_controls(&wanted), config);
         plan.advice.extend(plan.setups.find_conflict());
         Ok(plan)
     }
 
-    /// Plans quickly, and counts only for the sinks that have no checkpoint. `before` replaces the
-    /// sinks that the database records.
+    /// Plans quickly, and counts only for the sinks that have no checkpoint. `before` has the
+    /// sinks that were recorded before the file's admission.
     pub(crate) async fn read_changes(
         opened: &OpenSource,
         config: &Config,
@@ -109,30 +117,24 @@ impl Plan {
         stage: Stage,
     ) -> Result<Self> {
         let counts_all = stage == Stage::Before;
+        let setups = Setups::read(&opened.store, &config.group).await?;
         let mut rows = opened.store.checkpoints.progress().await?;
         // A reader is no sink under a former name, and `status` reports one that was removed.
         rows.retain(|row| !config.is_reader(&row.consumer));
         if rows.is_empty() && !counts_all {
-            return Ok(Self::default());
+            return Ok(Self { setups, ..Self::default() });
         }
         let totals = sum_by_consumer(&rows);
         let mut strays = Vec::from_iter(totals.keys().copied());
-        // A history that cannot be read has its own warning.
-        let (_, controls) = opened.store.history.latest().await.unwrap_or_default();
-        let is_renamed = |name: &ConsumerName| is_half_renamed(name, &controls, config);
-        strays.retain(|name| !config.has_consumer(name) && !is_renamed(name));
-        let setups = Setups::read(opened, &config.group, counts_all || !strays.is_empty()).await?;
-        strays.retain(|name| setups.find_other_group(name).is_none());
-        let mut before = before.or_else(|| setups.find_sinks());
-        for mark in before.iter_mut().flatten() {
-            mark.name = follow_renames(mark.name.clone(), &controls);
-        }
+        let is_of_others =
+            |name| setups.find_runner(name).is_some_and(|it| it.group != config.group);
+        strays.retain(|name| !config.has_consumer(name) && !is_of_others(*name));
         let known = Vec::from_iter(totals.keys().copied());
         let changes =
             matching::find_changes(&config.mark_sinks(), &known, &strays, before.as_deref());
         let mut plan = Self { setups, ..Self::default() };
         let counter = Counter { opened, totals: &totals, time: count_time };
-        for (name, change) in changes.into_iter().filter(|(name, _)| !is_renamed(name)) {
+        for (name, change) in changes {
             let sink = config.sinks.iter().find(|sink| sink.options.name == name);
             let is_counted = counts_all || !totals.contains_key(&name);
             let dead_letters = totals.get(change.former_name().unwrap_or(&name));
@@ -146,8 +148,8 @@ impl Plan {
         if stage == Stage::Before {
             plan.add_repeats(&config.mark_sinks(), &before.unwrap_or_default());
         }
-        plan.add_pauses(&controls, config, counts_all);
-        plan.add_findings(&strays, &totals, config, opened.tables.is_none(), stage);
+        plan.add_former_names(opened, config);
+        plan.add_findings(&strays, &totals, config, opened, stage);
         Ok(plan)
     }
 
@@ -176,17 +178,21 @@ impl Plan {
         }
     }
 
-    /// Adds the pause that guards a former name in the file, and with `adds_all` the others too.
-    fn add_pauses(&mut self, controls: &[ActiveControl], config: &Config, adds_all: bool) {
-        for active in controls {
-            if split_pause(&active.control).is_some_and(|(sink, ..)| config.has_consumer(sink)) {
-                let pause = describe_pause(active, &config.format_selection());
-                if is_rename_guard(active) || is_rename_begun(active) {
-                    self.warnings.extend(pause);
-                } else if adds_all {
-                    self.advice.extend(pause);
-                }
-            }
+    fn add_pauses(&mut self, controls: &[ActiveControl], config: &Config) {
+        let own = controls
+            .iter()
+            .filter(|it| it.control.sink().is_some_and(|it| config.has_consumer(it)));
+        self.advice
+            .extend(own.filter_map(|active| describe_pause(active, &config.format_selection())));
+    }
+
+    fn add_former_names(&mut self, opened: &OpenSource, config: &Config) {
+        for old in config.sinks.iter().map(|sink| &sink.options.name) {
+            let record = self.setups.wanted.find(&opened.store.names.to_id(old));
+            self.advice.extend(record.filter(|record| record.name != *old).map(|record| {
+                Notice::from(format!("sink {old} was renamed to {}", record.name))
+                    .with_remedy("give it its new name in the file")
+            }));
         }
     }
 
@@ -195,20 +201,17 @@ impl Plan {
         strays: &[&ConsumerName],
         totals: &BTreeMap<&ConsumerName, Total>,
         config: &Config,
-        can_rename: bool,
+        opened: &OpenSource,
         stage: Stage,
     ) {
         for sink in &self.sinks {
-            self.warnings.extend(sink.describe_rename(config, can_rename, stage));
-            if let Some((relay, group)) = self.setups.find_other_group(&sink.name) {
-                let code = codes::RELAYS_DISAGREE;
-                self.warnings.push(
-                    code.notice(format!(
-                        "sink {} would share its checkpoints with relay {relay} of group {group}",
-                        sink.name
-                    ))
-                    .with_remedy(code.remedy),
-                );
+            self.warnings.extend(sink.describe_rename(config, opened, stage));
+            if sink.change == Change::New && sink.skipped > 0 {
+                let (name, events) = (&sink.name, pluralise(sink.skipped, "event"));
+                let problem =
+                    format!("sink {name} never gets the {events} that it awaits in the feed");
+                let remedy = "let the old file deliver them first, or set from = \"oldest\"";
+                self.warnings.push(codes::CONSUMER_NEW.notice(problem).with_remedy(remedy));
             }
         }
         for &name in strays {
@@ -223,6 +226,11 @@ impl Plan {
                 self.advice.push(stray);
             }
         }
+    }
+
+    /// Returns a sentence for each sink that differs from its record.
+    pub fn list_changes(&self) -> Vec<String> {
+        self.sinks.iter().filter(|it| it.change.is_difference()).map(SinkPlan::describe).collect()
     }
 
     /// Returns a sentence for each sink that sends something else than before, and each warning.
@@ -242,6 +250,9 @@ impl Plan {
 impl SinkPlan {
     async fn count(&mut self, sink: &SinkConfig, counter: &Counter<'_>) -> Result<()> {
         self.send = counter.count(&self.name, sink).await?;
+        if let (Change::New, Some(Count { events, is_whole: true })) = (&self.change, self.send) {
+            self.skipped = counter.count_left_in_feed(&self.name).await?.saturating_sub(events);
+        }
         let Some((former, send)) = self.change.former_name().zip(self.send) else { return Ok(()) };
         let waiting = counter.count(former, sink).await?.map_or(0, |count| count.events);
         self.again = send.events.saturating_sub(waiting + self.dead_letters);
@@ -254,7 +265,12 @@ impl SinkPlan {
         format!("sink {} is {}{}", self.name, self.change, send.unwrap_or_default())
     }
 
-    fn describe_rename(&self, config: &Config, can_rename: bool, stage: Stage) -> Option<Notice> {
+    fn describe_rename(
+        &self,
+        config: &Config,
+        opened: &OpenSource,
+        stage: Stage,
+    ) -> Option<Notice> {
         let Self { name, dead_letters, .. } = self;
         let former = self.change.former_name()?;
         let will = if stage == Stage::Before { "would" } else { "will" };
@@ -270,22 +286,11 @@ impl SinkPlan {
         if *dead_letters > 0 {
             text += &format!(", and not wait for its {}", pluralise(*dead_letters, "dead letter"));
         }
-        let [old, new] = [former, name].map(|name| quote_word(name.as_str()));
-        let selection = config.format_selection();
-        let keep = "to keep its checkpoints, dead letters and pauses";
-        let rename = format!("postrider consumers rename {old} {new}{selection}");
-        let mut remedy = match stage {
-            _ if !can_rename => format!("keep the name {old}, because {SLOT_HAS_NAME}"),
-            Stage::Before => format!("{keep}, first run {rename}"),
-            Stage::Applying => format!(
-                "{keep}, stop the relays, run postrider consumers remove {new}{selection}, and \
-                 then {rename}"
-            ),
-        };
-        if stage == Stage::Before {
-            remedy += &format!(
-                "; if it shall start anew, deploy the file, and later run postrider consumers \
-                 remove {old}{selection}"
+        let mut remedy = describe_rename_remedy(opened, config, former, name);
+        if stage == Stage::Applying {
+            let (name, selection) = (quote_word(name.as_str()), config.format_selection());
+            remedy = format!(
+                "stop the relays, and run postrider consumers remove {name}{selection}; {remedy}"
             );
         }
         Some(codes::SINK_RENAMED.notice(text).with_remedy(remedy))

@@ -135,7 +135,7 @@ async fn the_edition_outlasts_the_removal_of_the_last_sink() {
     let consumer = start_in_first_format(&fixture, config()).await;
     consumer.source.store().release(&consumer.lease).await.unwrap();
     let source = fixture.open(config()).await;
-    assert!(source.remove_consumer(&consumer.name).await.unwrap());
+    assert!(source.remove_consumer(&consumer.name, None).await.unwrap());
     source.prepare().await.expect("the topics differ in edition 1");
 }
 

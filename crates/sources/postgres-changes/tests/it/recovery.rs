@@ -117,7 +117,7 @@ async fn the_slot_follows_the_log_of_other_tables_and_goes_with_its_consumer() {
     }
     stop(&fixture, &mut consumer).await;
     consumer.source.store().release(&consumer.lease).await.unwrap();
-    assert!(consumer.source.remove_consumer(&consumer.name).await.unwrap());
+    assert!(consumer.source.remove_consumer(&consumer.name, None).await.unwrap());
     let left = "(SELECT count(*) FROM pg_replication_slots)
         + (SELECT count(*) FROM postrider.change_state)
         + (SELECT count(*) FROM postrider.change_key)";

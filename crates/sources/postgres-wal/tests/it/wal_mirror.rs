@@ -543,9 +543,9 @@ async fn a_removed_consumer_is_forgotten_in_the_copy(version: Version) {
         stop_consumer(first).await;
         assert_eq!(report(&wal).await.consumers.len(), 1);
         let other = cluster.open_wal(place.options()).await;
-        assert!(other.remove_consumer(&consumer).await.expect("removed"));
+        assert!(other.remove_consumer(&consumer, None).await.expect("removed"));
         assert_eq!(report(&wal).await.consumers, []);
-        assert!(!other.remove_consumer(&consumer).await.expect("removed"));
+        assert!(!other.remove_consumer(&consumer, None).await.expect("removed"));
         drop(wal);
         // It begins anew, where its `from` says.
         let mut second = start_consumer(&cluster, &place, StartFrom::Now).await;

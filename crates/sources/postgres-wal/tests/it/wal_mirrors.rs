@@ -298,11 +298,12 @@ async fn a_removal_reaches_the_other_mirrors_and_names_the_one_it_missed(version
     stop_consumer(first).await;
     files.unmount("a");
     let wal = cluster.open_wal(WalConfig::new().mirrors(targets)).await;
-    let text = wal.remove_consumer(&consumer("sink")).await.expect_err("one is missed").chain();
+    let text =
+        wal.remove_consumer(&consumer("sink"), None).await.expect_err("one is missed").chain();
     assert!(text.contains("from mirror a (") && text.contains("repeat the command"), "{text}");
     files.mount("a");
     let count = async || Vec::from_iter(wal.mirrors().await.iter().map(|one| one.consumers.len()));
     assert_eq!(count().await, [1, 0]);
-    assert!(wal.remove_consumer(&consumer("sink")).await.expect("removed"));
+    assert!(wal.remove_consumer(&consumer("sink"), None).await.expect("removed"));
     assert_eq!(count().await, [0, 0]);
 }

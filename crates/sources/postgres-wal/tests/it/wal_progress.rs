@@ -164,7 +164,7 @@ async fn what_is_pending_in_the_log_is_what_was_not_confirmed(version: Version) 
     fixture.crash();
     let sql = "UPDATE postrider.lease SET released = true";
     fixture.own.batch_execute(sql).await.expect("released");
-    assert!(fixture.cluster.store.remove_consumer(&consumer).await.expect("removed"));
+    assert!(fixture.cluster.store.remove_consumer(&consumer, None).await.expect("removed"));
     let kept = "SELECT (SELECT count(*) FROM postrider.wal_base)
         + (SELECT count(*) FROM postrider.wal_after)
         + (SELECT count(*) FROM postrider.wal_recovery)

@@ -9,9 +9,9 @@ use postrider_core::{DeadLetter, Error, Result};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::control::{ControlContainer, Versioned, Write, WriteOutcome, build_id};
+use crate::control::{ControlContainer, Versioned, Write, build_id};
 use crate::dead_letters::document::{DeadLetterDocument, MAX_PART_BYTES, decode_dead_letter};
-use crate::leases::{FencedWriter, contention_error};
+use crate::leases::FencedWriter;
 
 const PART: &str = "part";
 
@@ -53,27 +53,6 @@ pub(crate) async fn write(
             if writer.write(vec![write]).await? {
                 break;
             }
-        }
-    }
-    Ok(())
-}
-
-/// Copies the parts of the dead letter `from` for the dead letter `to`.
-pub(crate) async fn copy(
-    control: &ControlContainer,
-    from: &str,
-    to: &str,
-    parts: u32,
-) -> Result<()> {
-    for index in 0..parts {
-        let changed = || contention_error("copy a dead letter's content");
-        let part = control.read::<ContentPart>(&build_part_id(from, index)).await?;
-        let part = ContentPart { letter: to.to_owned(), ..part.ok_or_else(changed)?.body };
-        let id = build_part_id(to, index);
-        let earlier = control.read::<ContentPart>(&id).await?.map(|found| found.etag);
-        let write = control.plan_write(PART, &id, &part, earlier)?;
-        if let WriteOutcome::Stale = control.write(&[write]).await? {
-            return Err(changed());
         }
     }
     Ok(())

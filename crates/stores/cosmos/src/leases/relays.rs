@@ -15,6 +15,7 @@ use crate::dead_letters::document::is_any_requeued;
 use crate::history::{EntryNumber, NEWEST};
 use crate::leases::document::{LEASE, Lease, RELAY, RelayDocument, to_ms};
 use crate::leases::{TRIES, contention_error};
+use crate::records::{RecordDocument, WANTED};
 
 /// How long the database keeps a relay's document after its last write.
 const RELAY_TTL_SECONDS: u64 = 3_600;
@@ -29,9 +30,9 @@ pub(crate) struct GroupSnapshot {
     pub(crate) leases: Vec<Versioned<Lease>>,
     /// The relays that are alive.
     relays: Vec<Versioned<RelayDocument>>,
-    /// The number of the history's newest action. It is 0 unless the `kinds` of `read_group`
-    /// include `NEWEST`.
-    history: u64,
+    /// See [`News::revision`]. It is 0 unless the `kinds` of `read_group` include `NEWEST` and
+    /// `WANTED`.
+    revision: u64,
 }
 
 impl GroupSnapshot {
@@ -128,10 +129,10 @@ impl CosmosStore {
         let values = [
             ("@group", json!(group.as_str())),
             ("@kinds", json!(kinds)),
-            ("@newest", json!(NEWEST)),
+            ("@shared", json!([NEWEST, WANTED])),
         ];
-        let clause =
-            "ARRAY_CONTAINS(@kinds, c.kind) AND (c.leaseGroup = @group OR c.kind = @newest)";
+        let clause = "ARRAY_CONTAINS(@kinds, c.kind) \
+            AND (c.leaseGroup = @group OR ARRAY_CONTAINS(@shared, c.kind))";
         let mut found = GroupSnapshot::default();
         let text = format!("SELECT * FROM c WHERE {clause}");
         for stored in self.inner.control.query_all::<Value>(text, &values, usize::MAX).await? {
@@ -140,7 +141,11 @@ impl CosmosStore {
                 continue;
             }
             if stored.body["kind"] == NEWEST {
-                found.history = parse_versioned::<EntryNumber>(stored.body)?.body.number;
+                found.revision += parse_versioned::<EntryNumber>(stored.body)?.body.number;
+                continue;
+            }
+            if stored.body["kind"] == WANTED {
+                found.revision += parse_versioned::<RecordDocument>(stored.body)?.body.version;
                 continue;
             }
             let stored: Versioned<RelayDocument> = parse_versioned(stored.body)?;
@@ -168,7 +173,7 @@ impl CosmosStore {
     }
 
     /// Renews the documents that list the leases' holders as live relays, and returns the group's
-    /// state: its live relays, whether a dead letter is requeued, and the history's newest number.
+    /// state: its live relays, whether a dead letter is requeued, and the revision.
     pub(crate) async fn read_news(
         &self,
         group: &GroupName,
@@ -181,8 +186,8 @@ impl CosmosStore {
         for holder in holders {
             self.renew_relay(group, holder, ttl).await?;
         }
-        let found = self.read_group(group, &[RELAY, NEWEST]).await?;
+        let found = self.read_group(group, &[RELAY, NEWEST, WANTED]).await?;
         let requeued = is_any_requeued(&self.inner.control).await?;
-        Ok(News { relays: found.list_relays()?, requeued, history: Some(found.history) })
+        Ok(News { relays: found.list_relays()?, requeued, revision: Some(found.revision) })
     }
 }

@@ -19,9 +19,9 @@ use postrider_core::{
     DeadLetter, DeadLetterFilter, DeadLetterHead, DeadLetterId, DeadLetterState, DeadLetters,
     DocumentBatch, DocumentError, DocumentOperation, DocumentPage, DocumentRead, DocumentStore,
     ETag, Error, EventId, Feed, FeedPage, FeedSource, GroupName, Heartbeat, HeldLease, History,
-    HistoryRow, Key, LaterEvents, LeaseInfo, Leases, NewDeadLetter, NewEvent, PageRequest,
-    PartitionId, PollInterval, Position, Pruned, RelayId, Result, Retention, RetentionPolicy,
-    SavedDocument, Source, Successor, Tally, Timestamp,
+    HistoryRow, Key, LaterEvents, LeaseInfo, Leases, NamedRecord, NamedRecords, NewDeadLetter,
+    NewEvent, PageRequest, PartitionId, PollInterval, Position, Pruned, RelayId, Result, Retention,
+    RetentionPolicy, SavedDocument, Source, Successor, Tally, Timestamp,
 };
 use postrider_store_cosmos::{CosmosStore, azure_data_cosmos};
 use serde_json::Value;
@@ -107,6 +107,21 @@ impl Feed for NumberedStore {
 
     async fn position_at(&self, partition: &PartitionId, time: Timestamp) -> Result<Position> {
         self.0.position_at(&Self::to_range(partition), time).await
+    }
+}
+
+#[async_trait]
+impl NamedRecords for NumberedStore {
+    async fn read_records(&self, kind: &str) -> Result<Vec<NamedRecord>> {
+        self.0.read_records(kind).await
+    }
+
+    async fn write_record(&self, kind: &str, name: &str, version: u64, text: &str) -> Result<bool> {
+        self.0.write_record(kind, name, version, text).await
+    }
+
+    async fn delete_record(&self, kind: &str, name: &str, version: u64) -> Result<()> {
+        self.0.delete_record(kind, name, version).await
     }
 }
 
@@ -224,12 +239,12 @@ impl Checkpoints for NumberedStore {
         Ok(all.map(named).collect())
     }
 
-    async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool> {
-        self.0.remove_consumer(consumer).await
-    }
-
-    async fn rename_consumer(&self, old: &ConsumerName, new: &ConsumerName) -> Result<()> {
-        self.0.rename_consumer(old, new).await
+    async fn remove_consumer(
+        &self,
+        consumer: &ConsumerName,
+        idle: Option<&GroupName>,
+    ) -> Result<bool> {
+        self.0.remove_consumer(consumer, idle).await
     }
 
     async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {

@@ -263,7 +263,7 @@ async fn a_heartbeat_reports_the_newest_number_that_another_process_wrote() {
     for number in 0..3 {
         let news =
             fixture.store.heartbeat(&group("relays"), &[], ttl).await.expect("answered").news;
-        assert_eq!(news.expect("news").history, Some(number));
+        assert_eq!(news.expect("news").revision, Some(number));
         assert!(other.insert_row(number + 1, "{}").await.expect("written"));
     }
 }

@@ -282,7 +282,7 @@ async fn the_consumers_of_another_lease_container_stop_retention() {
     assert!(error.chain().contains("lease container \"other\""), "{error}");
     assert_eq!(count_documents(&fixture.store).await, 3);
     postrider_core::Leases::release(&other, &lease).await.expect("released");
-    assert!(other.remove_consumer(&theirs).await.expect("removed"));
+    assert!(other.remove_consumer(&theirs, None).await.expect("removed"));
     assert_eq!(prune(&fixture.store).await, 3);
 }
 

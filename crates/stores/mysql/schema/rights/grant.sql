@@ -12,7 +12,8 @@ BEGIN
         WHEN 'inbox' THEN 'X first_time,X prune_inbox,X read_inbox_cursor,X save_inbox_cursor,'
         WHEN 'documents' THEN 'W documents,X append,X append_many,X lock_keys,'
         WHEN 'relay' THEN CONCAT('W state,W outbox,W feed,W later,W ids,W key_locks,W leases,',
-            'W keys,W relays,W rates,W checkpoints,W dead_letters,W history,E documents,') END);
+            'W keys,W relays,W rates,W checkpoints,W dead_letters,W history,W records,',
+            'E documents,') END);
     IF v_rights IS NULL OR p_user IS NULL OR p_host IS NULL THEN
         SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
             'postrider: pass writer, inbox, documents or relay, then a user and its host';

@@ -77,8 +77,7 @@ CREATE TABLE IF NOT EXISTS postrider_dead_letters (
     KEY by_state (state, consumer, partition_id)
 ) ENGINE = InnoDB ROW_FORMAT = DYNAMIC;
 
--- Records operators' actions, such as pausing delivery. The newest entry also lists all such orders
--- that are still in force, so a relay needs to read only that entry.
+-- Tells who did what.
 CREATE TABLE IF NOT EXISTS postrider_history (
     number BIGINT NOT NULL PRIMARY KEY,
     at_ms BIGINT NOT NULL,

@@ -364,6 +364,7 @@ BEGIN
     DELETE FROM {schema}.relay r WHERE r.outbox = release_table.outbox;
     DELETE FROM {schema}.checkpoint c WHERE c.outbox = release_table.outbox;
     DELETE FROM {schema}.history h WHERE h.outbox = release_table.outbox;
+    DELETE FROM {schema}.relay_record r WHERE r.outbox = release_table.outbox;
     DELETE FROM {schema}.wal_base b WHERE b.outbox = release_table.outbox;
     DELETE FROM {schema}.wal_after w WHERE w.outbox = release_table.outbox;
     DELETE FROM {schema}.wal_recovery w WHERE w.outbox = release_table.outbox;

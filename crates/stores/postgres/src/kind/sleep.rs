@@ -8,7 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use postrider_adapter::{FoundWork, Location, ServerWatch, WorkFinder};
 use postrider_core::store::{to_duration, to_i64};
-use postrider_core::{ConsumerName, PartitionId, Result};
+use postrider_core::{ConsumerName, PartitionId, Result, Wanted};
 use postrider_postgres_session::{
     Answer, IS_PRIMARY, LightConnector, LightQuery, Param, ReadCell, only_row, to_column,
 };
@@ -23,7 +23,9 @@ use crate::error::failed;
 use crate::names::Names;
 
 /// The part after `SELECT` of the query that checks a member for work. Blocks no writer.
-const FIND_WORK: &str = "consumers, partitions, due_ms, can_prune, parked, history, entry
+const FIND_WORK: &str = "consumers, partitions, due_ms, can_prune, parked, history,
+        (SELECT w.content FROM {schema}.relay_record AS w
+            WHERE w.outbox = {outbox_text} AND w.kind = 'wanted')
     FROM {schema}.find_work({outbox_text}::pg_catalog.text, $1, $2)";
 
 const READ_HOLDER: &str = "holder FROM {schema}.lease
@@ -87,7 +89,7 @@ impl FeedWorkFinder {
     }
 }
 
-async fn parse_work(row: &Row) -> Result<Option<FoundWork>> {
+fn parse_work(row: &Row) -> Result<Option<FoundWork>> {
     // On a standby, `find_work` returns NULL.
     let Some(sinks) = row.cell::<Option<Vec<&str>>>(1)? else { return Ok(None) };
     let mut pending = Vec::new();
@@ -99,9 +101,10 @@ async fn parse_work(row: &Row) -> Result<Option<FoundWork>> {
         next_due_in: row.cell::<Option<i64>>(3)?.map(to_duration),
         can_prune: row.cell(4)?,
         parked: row.cell::<i64>(5)?.unsigned_abs(),
-        ..FoundWork::default()
+        history: row.cell::<Option<i64>>(6)?.unwrap_or(0).unsigned_abs(),
+        wanted: row.cell::<Option<&str>>(7)?.map(Wanted::parse).transpose()?.unwrap_or_default(),
     };
-    found.with_history(row.cell::<Option<i64>>(6)?.zip(row.cell(7)?)).await.map(Some)
+    Ok(Some(found))
 }
 
 #[async_trait]
@@ -115,7 +118,7 @@ impl WorkFinder for FeedWorkFinder {
         let keep_ms = keep.map(|keep| to_i64(keep.as_millis()));
         let params: [Param<'_>; 2] = [(&sinks, Type::TEXT_ARRAY), (&keep_ms, Type::INT8)];
         match self.ask(&self.sql, &params).await?.map_err(failed("check for work")) {
-            Ok(rows) => parse_work(only_row(&rows)?).await,
+            Ok(rows) => parse_work(only_row(&rows)?),
             Err(error) if error.is_retryable() => Err(error),
             Err(_) => Ok(None),
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use postrider_adapter::{FoundWork, ServerWatch, SourceAdapter, WorkFinder};
 use postrider_core::{
-    Action, Checkpoints, Control, ErrorKind, Feed, History, Retention, RetentionPolicy, Tally,
+    Action, Checkpoints, Control, ErrorKind, Feed, RelayStore, Retention, RetentionPolicy, Tally,
 };
 use postrider_servers::pgbouncer::PgBouncer;
 use postrider_servers::postgres::Version;
@@ -76,9 +76,8 @@ async fn a_relays_role_finds_every_event_and_writes_nothing(version: Version) {
     let [actor, verb, detail, reason] = ["operator", "pause", "", ""].map(str::to_owned);
     let action = Action { actor, verb, detail, reason };
     let pause = [Control::Pause { sink: consumer("sink"), partition: None }];
-    <dyn History>::record(&fixture.store, action, serde_json::Value::Null, &|_| false, &pause)
-        .await
-        .expect("paused");
+    let store = RelayStore::from(std::sync::Arc::new(fixture.store.clone()));
+    store.record(&action, &|_| false, &pause).await.expect("paused");
     let found = find(&finder).await;
     assert_eq!((found.can_deliver(), found.history), (false, 1));
 }

@@ -187,11 +187,11 @@ async fn nothing_is_lost_from_the_sums() {
     assert_eq!(sums().await, [6, 2, 2, 0]);
     let error = store.advance(&lease, &me, to, NOTHING).await.expect_err("backwards");
     assert_eq!(error.kind(), ErrorKind::Permanent);
-    let error = store.remove_consumer(&me).await.expect_err("at work");
+    let error = store.remove_consumer(&me, None).await.expect_err("at work");
     assert_eq!(error.kind(), ErrorKind::Transient);
     store.release(&lease).await.expect("release");
-    assert!(store.remove_consumer(&me).await.expect("remove"));
-    assert!(!store.remove_consumer(&me).await.expect("it is gone"));
+    assert!(store.remove_consumer(&me, None).await.expect("remove"));
+    assert!(!store.remove_consumer(&me, None).await.expect("it is gone"));
     assert!(store.list(&all(), None, 10).await.expect("list").is_empty());
 }
 
@@ -306,7 +306,7 @@ async fn the_slowest_consumer_of_each_partition_bounds_retention() {
     assert_eq!(fixture.read_page(&p(1, 2), &Position::START).await, pages[1]);
     // A position that was another partition's event is accepted after that event is gone.
     store.release(&lease).await.expect("release");
-    store.remove_consumer(&consumer("slow")).await.expect("remove");
+    store.remove_consumer(&consumer("slow"), None).await.expect("remove");
     while store.prune(None, &keep_none).await.expect("prune").more {}
     let mut foreign: Vec<_> =
         pages[0].entries.iter().map(|entry| entry.position().clone()).collect();

@@ -81,8 +81,20 @@ begin
 end;
 go
 
--- Records operators' actions. The newest entry also lists every control that is in force, such as a
--- paused sink.
+-- Holds small JSON texts: the sinks and the operators' controls, and what each relay reports. A
+-- write names the version that it replaces, so that it cannot undo a concurrent one.
+if object_id(N'[changefeed].[relay_record]', N'U') is null
+    create table [changefeed].[relay_record] (
+        kind           nvarchar(64)  collate Latin1_General_BIN2 not null,
+        name           nvarchar(255) collate Latin1_General_BIN2 not null,
+        record_version bigint        not null,
+        content        nvarchar(max) not null,
+        written_at     datetime2(3)  not null default (sysutcdatetime()),
+        primary key (kind, name)
+    );
+go
+
+-- Tells who did what.
 if object_id(N'[changefeed].[history]', N'U') is null
     create table [changefeed].[history] (
         number     bigint        not null primary key check (number > 0),

@@ -1,6 +1,6 @@
 -- Extends the leases in the JSON array @P1, and their holders' rows in [relay], to @P2 ms from now.
 -- Returns the renewed leases, the running relays of group @P3, whether any dead letter is requeued,
--- and the number of the newest history entry.
+-- and a number that rises with each entry of the history and each change of what is wanted.
 --
 -- Each statement commits alone, so that two relays cannot deadlock across statements. A lost lease
 -- never returns with the same epoch, so a lease that the SELECT finds was also renewed by the
@@ -44,4 +44,6 @@ select relay from [changefeed].[relay] where group_name = @P3 and expires_at > @
 order by relay;
 select case when exists (select 1 from [changefeed].[dead_letter] where state = 'requeued')
     then 1 else 0 end as requeued,
-    (select isnull(max(number), 0) from [changefeed].[history]) as history;
+    (select isnull(max(number), 0) from [changefeed].[history])
+        + (select isnull(max(record_version), 0) from [changefeed].[relay_record]
+            where kind = N'wanted') as revision;

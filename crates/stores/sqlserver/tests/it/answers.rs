@@ -374,7 +374,7 @@ async fn a_heartbeat_answers_for_each_lease_and_tells_the_news() {
     let beat = store.heartbeat(&group(), &[&one, &two], TTL).await.expect("renewed");
     assert_eq!(beat.renewals, [Renewal::Lost, Renewal::Renewed]);
     let relays = vec![relay_id("relay-1"), relay_id("relay-2")];
-    assert_eq!(beat.news, Some(News { relays, requeued: true, history: Some(12) }));
+    assert_eq!(beat.news, Some(News { relays, requeued: true, revision: Some(12) }));
     let request = expect_last_request(&mock, "lease_heartbeat");
     assert_eq!(
         parse_json_param(&request, 0)[1],
@@ -483,11 +483,11 @@ async fn progress_is_read_and_a_consumer_is_removed_unless_it_is_at_work() {
     assert_eq!(one.oldest_pending_at, Some(Timestamp::from_millis(66)));
     assert!(!one.ended && two.ended && two.oldest_pending_at.is_none());
     let sink = consumer("sink");
-    let busy = store.remove_consumer(&sink).await.expect_err("at work");
+    let busy = store.remove_consumer(&sink, None).await.expect_err("at work");
     assert_eq!(busy.kind(), ErrorKind::Transient);
-    assert!(!store.remove_consumer(&sink).await.expect("not known"));
-    assert!(store.remove_consumer(&sink).await.expect("removed"));
-    assert_eq!(expect_last_request(&mock, "checkpoint_remove").values(), [text("sink")]);
+    assert!(!store.remove_consumer(&sink, None).await.expect("not known"));
+    assert!(store.remove_consumer(&sink, None).await.expect("removed"));
+    assert_eq!(expect_last_request(&mock, "checkpoint_remove").values(), [text("sink"), text("")]);
 }
 
 fn letters() -> ResultSet {

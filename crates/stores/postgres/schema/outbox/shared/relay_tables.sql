@@ -85,8 +85,19 @@ CREATE INDEX dead_letter_key ON {schema}.dead_letter (outbox, consumer, partitio
 CREATE INDEX dead_letter_event ON {schema}.dead_letter (outbox, consumer, id)
     WHERE partition = 'wal';
 
--- Logs the operators' actions. An outbox's newest entry also lists the instructions that its relays
--- must currently follow, such as a pause.
+-- Holds small JSON texts: the sinks and the operators' controls, and what each relay reports. A
+-- write names the version that it replaces, so that it cannot undo a concurrent one.
+CREATE TABLE {schema}.relay_record (
+    outbox     text   NOT NULL COLLATE "C",
+    kind       text   NOT NULL COLLATE "C",
+    name       text   NOT NULL COLLATE "C",
+    version    bigint NOT NULL,
+    content    text   NOT NULL,
+    written_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+    PRIMARY KEY (outbox, kind, name)
+) WITH (fillfactor = 50, autovacuum_analyze_threshold = 50000);
+
+-- Tells who did what.
 CREATE TABLE {schema}.history (
     outbox text   NOT NULL COLLATE "C",
     number bigint NOT NULL CHECK (number > 0),

@@ -99,7 +99,7 @@ BEGIN
         ('{reader,relay}'::text[], 'SELECT',
             ARRAY['feed', 'generation', 'migration', 'compatibility']),
         ('{relay}', 'SELECT, INSERT, UPDATE, DELETE',
-            ARRAY['lease', 'relay', 'checkpoint', 'dead_letter', 'sink_rate']),
+            ARRAY['lease', 'relay', 'relay_record', 'checkpoint', 'dead_letter', 'sink_rate']),
         ('{relay}', 'SELECT, INSERT, DELETE', ARRAY['history']),
         ('{relay}', 'SELECT', ARRAY['rewind']),
         ('{}', NULL, ARRAY['dead_letter_number_seq', 'key_lock', 'role_grant', 'routine'])

@@ -256,6 +256,7 @@ impl Fixture {
             "inbox_cursor",
             "later",
             "sink_rate",
+            "relay_record",
         ] {
             drops.push(format!("drop table if exists [changefeed].[{table}]"));
         }

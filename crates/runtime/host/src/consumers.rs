@@ -1,0 +1,141 @@
+//! Changes the records of sinks for an operator: applies a file, renames a sink, and removes one.
+//!
+//! Invariant: only a removal touches checkpoints and dead letters, and it deletes the sink's record
+//! last, so that it can be repeated.
+
+use anyhow::{Result, bail};
+use postrider_core::{BoundSink, ConsumerName, Control, Error, Wanted};
+
+use crate::admission::{SLOT_HAS_NAME, register};
+use crate::control::{Operator, refuse};
+use crate::error::{SourceContext, Usage};
+use crate::history_format::format_detail;
+use crate::setups::Setups;
+
+impl Operator<'_> {
+    /// Makes the file the record of its group's sinks, whatever the live relays run. A relay whose
+    /// file has another destination, filter or group for a sink then stops delivering that sink.
+    pub async fn apply_file(&self, changes: &[String]) -> Result<()> {
+        let edit = |wanted: &mut Wanted, _: u64| {
+            let sinks = wanted.bind(self.config.mark_sinks());
+            let mut reserved = Vec::new();
+            for BoundSink { id, mark } in &sinks {
+                let record = wanted.find_or_add(id, &mark.name);
+                let is_changed = record.mark.is_some() && !record.has_route(mark);
+                reserved
+                    .extend((std::mem::take(&mut record.is_reserved) || is_changed).then_some(id));
+            }
+            register(wanted, &self.config.group, &sinks, &Setups::default());
+            wanted.sinks.iter_mut().for_each(|it| it.is_reserved |= reserved.contains(&&it.id));
+            Ok(true)
+        };
+        let action = self.describe_action("apply", format_detail(self.config, changes));
+        self.opened.store.change(&action, &edit).await.map(drop).source_context("apply the file")
+    }
+
+    /// Deletes a consumer's record, checkpoints, dead letters and skips. Returns whether it
+    /// existed.
+    pub async fn remove_consumer(&self, name: &ConsumerName) -> Result<bool> {
+        let store = &self.opened.store;
+        let setups =
+            Setups::read(store, &self.config.group).await.source_context("list the relays")?;
+        if let Some(runner) = setups.find_runner(name) {
+            bail!(
+                "consumer {name} is still active on relay {}; take it out of the relays' files and \
+                 reload them, or stop its relays",
+                runner.relay
+            );
+        }
+        let id = store.names.to_id(name);
+        let record = setups.wanted.find(&id);
+        // Without a sink's record, a relay that says nothing about itself may run the consumer.
+        let idle = match record.and_then(|record| record.mark.as_ref()) {
+            Some(mark) => Some(&mark.group),
+            None => setups.silent.is_empty().then_some(&self.config.group),
+        };
+        let had_rows = store.checkpoints.remove_consumer(name, idle).await;
+        if !had_rows.source_context("remove the consumer")? && record.is_none() {
+            return Ok(false);
+        }
+        let edit = |wanted: &mut Wanted, _: u64| {
+            wanted.sinks.retain(|sink| sink.id != id);
+            let is_skip = |it: &Control| matches!(it, Control::Skip { sink, .. } if *sink == id);
+            wanted.controls.retain(|active| !is_skip(&active.control));
+            // A key that must not be delivered stays paused if the sink starts anew.
+            wanted.move_controls(&id, &wanted.choose_id(name));
+            Ok(true)
+        };
+        let action = self.describe_action("remove", format!("consumer {name}"));
+        store.change(&action, &edit).await.source_context("delete the sink's record")?;
+        Ok(true)
+    }
+}
+
+/// A sink's new name.
+pub struct Rename<'a> {
+    /// A name that the sink has or had.
+    pub old: &'a ConsumerName,
+    /// The name that it gets.
+    pub new: &'a ConsumerName,
+}
+
+impl Rename<'_> {
+    /// Returns the sink's identity, or `None` if the database has no such sink.
+    ///
+    /// # Errors
+    /// When the database fails, or the sink cannot get the new name.
+    pub async fn check(&self, operator: &Operator<'_>) -> Result<Option<ConsumerName>> {
+        let (Self { old, new }, Operator { opened, config, .. }) = (self, operator);
+        if opened.tables.is_some() {
+            bail!(Usage(format!("sink {old} must keep its name, because {SLOT_HAS_NAME}")));
+        }
+        let setups =
+            Setups::read(&opened.store, &config.group).await.source_context("read the sinks")?;
+        let rows = opened.store.checkpoints.progress().await.source_context("read checkpoints")?;
+        let used = Vec::from_iter(rows.iter().map(|row| opened.store.names.to_id(&row.consumer)));
+        let wanted = &setups.wanted;
+        let [id, other] = [old, new].map(|name| wanted.identify(&[(*name).clone()]).remove(0));
+        if wanted.find(&id).is_none() {
+            if !used.contains(&id) {
+                return Ok(None);
+            } else if [old, new].iter().all(|name| config.find_options(name).is_none()) {
+                return refuse(format!(
+                    "only a sink can be renamed, and this configuration has neither sink {old} \
+                     nor sink {new}; run the command with the relay's file"
+                ));
+            }
+        }
+        let selection = config.format_selection();
+        // Another sink's former name is free, unless a live relay still knows that sink by it.
+        let is_taken = wanted.find(&other).map_or(used.contains(&other), |it| it.name == **new)
+            || setups.list_all().any(|it| it.find(&other).is_some_and(|mark| mark.name == **new));
+        if other != id && is_taken {
+            return refuse(format!(
+                "another consumer has the name {new}; to give up its progress, run postrider \
+                 consumers remove {:?}{selection}",
+                new.as_str()
+            ));
+        }
+        Ok(Some(id))
+    }
+
+    /// Renames the sink with this identity. Relays keep delivering under either name.
+    ///
+    /// # Errors
+    /// When the database fails.
+    pub async fn apply(&self, operator: &Operator<'_>, id: &ConsumerName) -> Result<()> {
+        let Self { old, new } = *self;
+        let edit = |wanted: &mut Wanted, _: u64| {
+            if wanted.sinks.iter().any(|sink| sink.name == *new && sink.id != *id) {
+                return Err(Error::permanent(format!("another sink has just got the name {new}")));
+            }
+            // A pause that was set for the new name, before any sink had it, is meant for this one.
+            wanted.move_controls(&wanted.choose_id(new), id);
+            wanted.free_name(new);
+            wanted.find_or_add(id, old).rename(new);
+            Ok(true)
+        };
+        let action = operator.describe_action("rename", format!("consumer {old} to {new}"));
+        operator.opened.store.change(&action, &edit).await.map(drop).source_context("rename")
+    }
+}
