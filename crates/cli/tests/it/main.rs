@@ -74,6 +74,8 @@ mod neighbours;
 mod once;
 #[cfg(all(unix, feature = "default"))]
 mod operate;
+#[cfg(all(unix, feature = "full"))]
+mod operator_schedules;
 #[cfg(unix)]
 mod pending_and_pruning;
 #[cfg(all(unix, feature = "postgres"))]
