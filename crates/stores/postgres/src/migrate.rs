@@ -18,7 +18,7 @@ use crate::repair::{self, EmptiedSchema};
 use crate::scripts::{self, FIRST_VERSION, HALFWAY_VERSION, OLDEST_VERSION, VERSION};
 use crate::size::Size;
 use crate::substitutes::{
-    CURSOR_TABLE, FEATURE_TABLES, OUTBOX_TABLES, SUFFIX, Substitutes, TABLES,
+    CURSOR_TABLE, FEATURE_TABLES, OUTBOX_TABLES, RECORD_TABLE, SUFFIX, Substitutes, TABLES,
 };
 use crate::transactions::query_in;
 
@@ -374,6 +374,9 @@ async fn apply(
     names.substitutes.add_functions(tx, &schema, list_own, is_upgrade).await?;
     if lacks_added_tables(found.of_schema) {
         names.substitutes.add_tables(tx, &schema, "", TABLES).await?;
+    }
+    if found.of_schema < RECORD_TABLE.1 {
+        names.substitutes.add_tables(tx, &schema, "", RECORD_TABLE.0).await?;
     }
     let adds_features = size == Size::Full && !found.has_all_features;
     if adds_features || lacks_added_tables(found.of_schema) {

@@ -31,6 +31,9 @@ pub(crate) const FEATURE_TABLES: &str = "allowance change_setup id_mark key_dige
 /// The table that schema version 21 added. The script of `init --sql --inbox` also creates it.
 pub(crate) const CURSOR_TABLE: &str = "inbox_cursor";
 
+/// The table of named records, and the schema version that added it.
+pub(crate) const RECORD_TABLE: (&str, i32) = ("relay_record", 24);
+
 /// The name endings of an outbox's relations that were added after schema version 19.
 pub(crate) const OUTBOX_TABLES: &str = "_later _later_by_id _later_by_time _later_lock _later_seq";
 
@@ -165,7 +168,8 @@ impl Substitutes {
             let is_name = before.ends_with('.')
                 || after.strip_prefix('.').is_some_and(|next| next.starts_with(is_in_word))
                 || before.ends_with('\'') && after.starts_with('\'');
-            let mut shared = [TABLES, FEATURE_TABLES, CURSOR_TABLE, FUNCTIONS].into_iter();
+            let mut shared =
+                [TABLES, FEATURE_TABLES, CURSOR_TABLE, RECORD_TABLE.0, FUNCTIONS].into_iter();
             let mut is_shared = || shared.any(|names| names.split(' ').any(|one| one == word));
             text.extend([before, word]);
             if is_name && self.0.contains(word) && is_shared() {
