@@ -31,6 +31,7 @@ pub(crate) struct Client {
     pub(crate) pool: Arc<Pool>,
     /// The headers that every request has.
     pub(crate) headers: HeaderMap,
+    pub(crate) proxy: Option<Url>,
     host: HeaderValue,
     is_forwarded: bool,
 }
@@ -44,7 +45,8 @@ impl Client {
         let mut headers = build_fixed_headers(&config.headers)?;
         let proxy = config.proxy.as_ref();
         let proxy = proxy.map(|proxy| parse_proxy(proxy.expose(), config.tls.allow_plain));
-        let connector = Connector::new(config, receiver.clone(), proxy.transpose()?, resolver)?;
+        let proxy = proxy.transpose()?;
+        let connector = Connector::new(config, receiver.clone(), proxy.clone(), resolver)?;
         for (name, default) in [
             (ACCEPT, Some(HeaderValue::from_static("*/*"))),
             (USER_AGENT, Some(AGENT)),
@@ -58,6 +60,7 @@ impl Client {
         let host = &receiver[Position::BeforeHost..Position::AfterPort];
         Ok(Self {
             headers,
+            proxy,
             host: HeaderValue::from_str(host).expect("a parsed host has no control character"),
             is_forwarded: connector.forwarding_proxy().is_some(),
             pool: Pool::new(connector),

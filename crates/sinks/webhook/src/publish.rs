@@ -31,7 +31,7 @@ use crate::error::{Failure, resolve_error, status_error, transport_error};
 use crate::io_thread::IoThread;
 use crate::resolve::GuardedResolver;
 use crate::signature::SigningKey;
-use crate::target::Target;
+use crate::target::{Target, split_address};
 
 /// Sends each event as one signed POST request.
 ///
@@ -91,7 +91,7 @@ impl Reload for Endpoint {
     }
 
     fn has_same_address(&self, other: &Self) -> bool {
-        self.target.host() == other.target.host() && self.target.port() == other.target.port()
+        split_address(&self.target.base) == split_address(&other.target.base)
     }
 }
 
@@ -105,7 +105,8 @@ impl Webhook {
         config.check()?;
         let endpoint = Reloading::<Endpoint>::new(config.clone(), &config.tls)?;
         let target = endpoint.get_recent().target.clone();
-        let host_and_port = format!("{}:{}", target.host(), target.port());
+        let (host, port) = split_address(&target.base);
+        let host_and_port = format!("{host}:{port}");
         Ok(Self {
             config: config.clone(),
             composer: build_composer(config)?,
@@ -219,31 +220,29 @@ impl Sink for Webhook {
         outcomes
     }
 
-    /// Resolves the host and connects to it. Sends no request, because the receiver would take it
-    /// for an event.
+    /// Connects to the proxy, or else to the receiver's host. Sends no request, because the
+    /// receiver would take it for an event.
     async fn check(&self) -> Result<()> {
         self.fetch_token().await?;
-        if self.config.proxy.is_some() {
-            return Ok(());
-        }
         let endpoint = self.endpoint.get_recent();
-        let host = endpoint.target.host();
-        let port = endpoint.target.port();
-        let within = self.config.connect_timeout;
-        let late = |text| Error::transient(text).with_code(codes::NET_CONNECT);
-        let found = match endpoint.target.address() {
-            Some(address) => vec![SocketAddr::new(address, port)],
-            None => timeout(within, endpoint.resolver.lookup(host))
-                .await
-                .map_err(|_| late("resolving the webhook's host took too long"))?
-                .map_err(resolve_error)?,
+        let (peer, url) = match &endpoint.client.proxy {
+            Some(proxy) => ("proxy", proxy),
+            None => ("host", &endpoint.target.base),
         };
+        let (host, port) = split_address(url);
+        let within = self.config.connect_timeout;
+        let late = |action| {
+            Error::transient(format!("{action} the webhook's {peer} took too long"))
+                .with_code(codes::NET_CONNECT)
+        };
+        let found = timeout(within, endpoint.resolver.lookup(host)).await;
+        let found = found.map_err(|_| late("resolving"))?.map_err(resolve_error)?;
         let addresses: Vec<SocketAddr> =
             found.into_iter().map(|address| SocketAddr::new(address.ip(), port)).collect();
         let connected = timeout(within, connect_to_any(addresses)).await;
         connected
-            .map_err(|_| late("connecting to the webhook's host took too long"))?
-            .map_err(|cause| network_error("connect to the webhook's host", cause))?;
+            .map_err(|_| late("connecting to"))?
+            .map_err(|cause| network_error(&format!("connect to the webhook's {peer}"), cause))?;
         Ok(())
     }
 

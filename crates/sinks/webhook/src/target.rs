@@ -54,7 +54,8 @@ impl Target {
         check_scheme("url", &target.base, config.tls.allow_plain)?;
         // With a proxy, the proxy connects to the receiver and applies its own rules for addresses.
         // A host name is checked each time it is resolved.
-        let private = target.address().filter(|address| !is_public(*address));
+        let address = split_address(&target.base).0.parse::<IpAddr>().ok();
+        let private = address.filter(|address| !is_public(*address));
         if let (Some(address), false, None) = (private, config.allow_private, &config.proxy) {
             return Err(Error::permanent(format!("url points to {address}, a private address"))
                 .with_remedy("set allow_private = true to allow it")
@@ -101,27 +102,19 @@ impl Target {
         }
         Ok(url)
     }
+}
 
-    /// Returns the host, without brackets.
-    pub(crate) fn host(&self) -> &str {
-        self.base.host_str().unwrap_or_default().trim_matches(['[', ']'])
-    }
-
-    /// Returns the URL's port, or else the default port of its scheme.
-    pub(crate) fn port(&self) -> u16 {
-        self.base.port_or_known_default().unwrap_or_default()
-    }
-
-    /// Returns the host as an IP address, or `None` if the host is a name.
-    pub(crate) fn address(&self) -> Option<IpAddr> {
-        self.host().parse().ok()
-    }
+/// Returns a URL's host without brackets, and its port or else the default port of its scheme.
+pub(crate) fn split_address(url: &Url) -> (&str, u16) {
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    (host, url.port_or_known_default().unwrap_or_default())
 }
 
 impl fmt::Debug for Target {
     /// Shows only scheme, host and port, because path, query and user may hold secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}://{}:{}", self.base.scheme(), self.host(), self.port())
+        let (host, port) = split_address(&self.base);
+        write!(f, "{}://{host}:{port}", self.base.scheme())
     }
 }
 

@@ -212,6 +212,20 @@ async fn a_proxy_is_used_only_when_configured() {
 }
 
 #[tokio::test]
+async fn the_check_connects_to_the_proxy_and_sends_no_request() {
+    let proxy = Receiver::start_with_status(200);
+    let mut config = config("http://webhook.test/hook");
+    config.tls.allow_plain = true;
+    config.proxy = Some(Secret::new(proxy.url("")));
+    webhook(&config).check().await.expect("the proxy listens");
+    assert!(proxy.received().is_empty());
+    let closed = std::net::TcpListener::bind("127.0.0.1:0").and_then(|it| it.local_addr());
+    config.proxy = Some(Secret::new(closed.expect("a free port").to_string()));
+    let error = webhook(&config).check().await.expect_err("nothing listens");
+    assert!(error.to_string().contains("proxy"), "{error}");
+}
+
+#[tokio::test]
 async fn each_active_key_adds_a_signature() {
     let receiver = Receiver::start_with_status(200);
     let mut config = config(receiver.url("/"));
