@@ -38,7 +38,10 @@ async fn a_slow_writer_and_one_behind_it_both_arrive() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_table_stays_bounded_under_load() {
     let fixture = Fixture::new(1).await;
-    let store = &fixture.store;
+    // The writer never pauses, and SQLite's lock is not fair, so the store may wait for all rounds.
+    let config =
+        SqliteConfig::new(fixture.path()).partitions(1).busy_timeout(Duration::from_mins(1));
+    let store = SqliteStore::open(config.clock_offset(fixture.clock.clone())).await.expect("open");
     let me = consumer("sink");
     let part = p(0, 1);
     let lease = fixture.acquire_lease(&part, "r").await;
