@@ -65,9 +65,9 @@ impl Comparison<'_> {
     fn list_splits(&self) -> Vec<(String, &Record)> {
         let peers = self.setups.list_all();
         let changed = self.sinks.iter().filter_map(|BoundSink { id, mark }| {
-            // Under a reserved record, a relay with another file starts but does not deliver.
+            // A relay whose file an operator has replaced starts, but does not deliver the sink.
             let record = self.setups.wanted.find(id);
-            let is_settled = record.is_some_and(|it| it.is_reserved || it.has_route(mark));
+            let is_settled = record.is_some_and(|it| it.has_replaced(mark) || it.has_route(mark));
             let mut peers = peers.clone().filter(|_| !is_settled && mark.destination.is_some());
             peers.find_map(|peer| {
                 let what = peer.find_wish(id)?.find_split(mark)?;
@@ -102,6 +102,23 @@ impl Comparison<'_> {
                  if this file is to replace the other, run postrider config apply{selection}"
             ))
         })
+    }
+
+    /// Describes each sink that is not delivered, because an operator has applied another file.
+    pub(crate) fn list_replaced(&self) -> Vec<Notice> {
+        let describe = |BoundSink { id, mark }: &BoundSink| {
+            let record = self.setups.wanted.find(id).filter(|it| it.has_replaced(mark))?;
+            let (name, what) = (&mark.name, record.mark.as_ref()?.find_split(mark)?);
+            let problem = format!(
+                "this file does not deliver sink {name}, because a file with another {what} was \
+                 applied"
+            );
+            Some(codes::RELAYS_DISAGREE.notice(problem).with_remedy(format!(
+                "use that file, or go back with postrider config apply{}",
+                self.config.format_selection()
+            )))
+        };
+        self.sinks.iter().filter_map(describe).collect()
     }
 
     /// Describes a sink that takes over the destination of another, but not its checkpoints.
@@ -180,8 +197,8 @@ pub(crate) fn register(
 ) {
     for BoundSink { id, mark } in sinks {
         let record = wanted.find_or_add(id, &mark.name);
-        if !record.is_reserved || record.has_route(mark) {
-            (record.mark, record.is_reserved) = (Some(mark.clone()), false);
+        if !record.has_replaced(mark) {
+            (record.mark, record.replaced) = (Some(mark.clone()), Vec::new());
         }
     }
     for record in &mut wanted.sinks {

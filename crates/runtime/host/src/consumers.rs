@@ -4,37 +4,44 @@
 //! last, so that it can be repeated.
 
 use anyhow::{Result, bail};
-use postrider_core::{BoundSink, ConsumerName, Control, Error, Wanted};
+use postrider_core::{BoundSink, ConsumerName, Control, Error, SinkMark, Wanted};
 
 use crate::admission::{SLOT_HAS_NAME, register};
 use crate::control::{Operator, refuse};
 use crate::error::{SourceContext, Usage};
 use crate::history_format::format_detail;
-use crate::setups::Setups;
+use crate::setups::{Record, Setups};
 
 impl Operator<'_> {
     /// Makes the file the record of its group's sinks, whatever the live relays run. A relay whose
     /// file has another destination, filter or group for a sink then stops delivering that sink.
     pub async fn apply_file(&self, changes: &[String]) -> Result<()> {
+        let (store, group) = (&self.opened.store, &self.config.group);
+        let setups = Setups::read(store, group).await.source_context("list the relays")?;
         let edit = |wanted: &mut Wanted, _: u64| {
             let sinks = wanted.bind(self.config.mark_sinks());
-            let mut reserved = Vec::new();
+            let mut replaced = Vec::new();
             for BoundSink { id, mark } in &sinks {
                 let record = wanted.find_or_add(id, &mark.name);
-                let is_changed = record.mark.is_some() && !record.has_route(mark);
-                reserved
-                    .extend((std::mem::take(&mut record.is_reserved) || is_changed).then_some(id));
+                let is_other = |other: &SinkMark| other.find_split(mark).is_some();
+                // A relay that runs the file already keeps other files out.
+                let is_run =
+                    setups.live.iter().any(|it| it.find(id).is_some_and(|it| !is_other(it)));
+                let old = record.replaced.drain(..).chain(record.mark.take());
+                replaced.push(Vec::from_iter(old.filter(|old| !is_run && is_other(old))));
             }
-            register(wanted, &self.config.group, &sinks, &Setups::default());
-            wanted.sinks.iter_mut().for_each(|it| it.is_reserved |= reserved.contains(&&it.id));
+            register(wanted, group, &sinks, &Setups::default());
+            for (BoundSink { id, mark }, replaced) in sinks.iter().zip(replaced) {
+                wanted.find_or_add(id, &mark.name).replaced = replaced;
+            }
             Ok(true)
         };
         let action = self.describe_action("apply", format_detail(self.config, changes));
-        self.opened.store.change(&action, &edit).await.map(drop).source_context("apply the file")
+        store.change(&action, &edit).await.map(drop).source_context("apply the file")
     }
 
-    /// Deletes a consumer's record, checkpoints, dead letters and skips. Returns whether it
-    /// existed.
+    /// Deletes a consumer's record, checkpoints, dead letters and controls. Returns whether it
+    /// existed. A sink that is still in the file starts anew, and keeps its pauses.
     pub async fn remove_consumer(&self, name: &ConsumerName) -> Result<bool> {
         let store = &self.opened.store;
         let setups =
@@ -48,6 +55,9 @@ impl Operator<'_> {
         }
         let id = store.names.to_id(name);
         let record = setups.wanted.find(&id);
+        if let Some(present) = record.map(|record| &record.name).filter(|it| *it != name) {
+            return refuse(format!("sink {name} was renamed to {present}; give that name"));
+        }
         // Without a sink's record, a relay that says nothing about itself may run the consumer.
         let idle = match record.and_then(|record| record.mark.as_ref()) {
             Some(mark) => Some(&mark.group),
@@ -57,11 +67,12 @@ impl Operator<'_> {
         if !had_rows.source_context("remove the consumer")? && record.is_none() {
             return Ok(false);
         }
+        let starts_anew = self.config.has_consumer(name);
         let edit = |wanted: &mut Wanted, _: u64| {
             wanted.sinks.retain(|sink| sink.id != id);
-            let is_skip = |it: &Control| matches!(it, Control::Skip { sink, .. } if *sink == id);
-            wanted.controls.retain(|active| !is_skip(&active.control));
             // A key that must not be delivered stays paused if the sink starts anew.
+            let stays = |it: &Control| starts_anew && !matches!(it, Control::Skip { .. });
+            wanted.controls.retain(|it| it.control.sink() != Some(&id) || stays(&it.control));
             wanted.move_controls(&id, &wanted.choose_id(name));
             Ok(true)
         };
@@ -106,14 +117,21 @@ impl Rename<'_> {
             }
         }
         let selection = config.format_selection();
-        // Another sink's former name is free, unless a live relay still knows that sink by it.
-        let is_taken = wanted.find(&other).map_or(used.contains(&other), |it| it.name == **new)
-            || setups.list_all().any(|it| it.find(&other).is_some_and(|mark| mark.name == **new));
+        let is_taken = wanted.find(&other).map_or(used.contains(&other), |it| it.name == **new);
         if other != id && is_taken {
             return refuse(format!(
                 "another consumer has the name {new}; to give up its progress, run postrider \
                  consumers remove {:?}{selection}",
                 new.as_str()
+            ));
+        }
+        // Another sink's former name is free, unless a live relay still knows that sink by it.
+        let is_using = |it: &&Record| it.find(&other).is_some_and(|mark| mark.name == **new);
+        if let Some(runner) = setups.list_all().find(is_using).filter(|_| other != id) {
+            return refuse(format!(
+                "relay {} still calls another sink {new}; first give the relays a file with that \
+                 sink's new name",
+                runner.relay
             ));
         }
         Ok(Some(id))

@@ -328,7 +328,15 @@ impl<'a> Operator<'a> {
                 "this configuration has no sink; run the command with the relay's \
                      configuration file",
             ),
-            Some(name) if !all.contains(name) => refuse_unknown("sink", name, &all),
+            Some(name) if !all.contains(name) => {
+                let names = &self.opened.store.names;
+                match all.iter().find(|own| names.to_id(own) == names.to_id(name)) {
+                    Some(own) => {
+                        refuse(format!("this file still calls sink {name} {own}; give that name"))
+                    }
+                    None => refuse_unknown("sink", name, &all),
+                }
+            }
             Some(name) => Ok(vec![name.clone()]),
             None => Ok(all),
         }

@@ -181,7 +181,8 @@ fn a_plan_a_reload_and_a_start_name_the_step_that_keeps_a_renamed_sinks_checkpoi
     home.postrider(&["run"]).expect(1).expect_stderr(&[STEP, "postrider config apply"]);
     home.postrider(&["config", "apply"]).expect(2).expect_stderr(&["2 events again", "--yes"]);
     assert_eq!(receiver.accepted().len(), 2);
-    home.postrider(&["config", "apply", "--yes"]).expect(0);
+    let applied = home.postrider(&["config", "apply", "--yes"]).expect(0).out;
+    assert!(applied.contains("billing is new, in place of webhook"), "{applied}");
     home.postrider(&["run", "--once"]).expect(0);
     assert_eq!(receiver.accepted().len(), 4);
 }
@@ -306,6 +307,82 @@ fn the_only_relay_gets_another_destination_without_a_step_also_after_a_crash() {
     let _relay = start(&home, "postrider.toml");
     home.append(&[("k2", "Placed")]);
     eventually("the event arrives", || receiver.accepted().pop().filter(|one| one.path == "/c"));
+}
+
+#[test]
+fn after_an_apply_the_replaced_file_says_why_it_delivers_nothing_and_a_corrected_one_delivers() {
+    let (home, receiver) = (Home::with_outbox(), Receiver::start());
+    let write =
+        |path| home.write("postrider.toml", format_file(&receiver, QUICK, &[("", path, "")]));
+    stop(start_from_now(&home, &receiver, QUICK));
+    write("typo");
+    home.postrider(&["config", "apply"]).expect(0);
+    home.append(&[("k2", "Placed")]);
+    write("a");
+    assert!(home.postrider(&["config", "plan"]).expect(8).out.contains("was applied"));
+    let relay = start(&home, "postrider.toml");
+    relay.wait_for_line("another destination was applied");
+    write("c");
+    home.postrider(&["reload"]).expect(0);
+    wait_for_accepted(&receiver, 2);
+    assert_eq!(receiver.accepted()[1].path, "/c");
+
+    // An apply that is taken back beside the running relay forbids no later edit.
+    for path in ["d", "c"] {
+        write(path);
+        home.postrider(&["config", "apply"]).expect(0);
+    }
+    write("d");
+    home.postrider(&["reload"]).expect(0);
+    home.append(&[("k3", "Placed")]);
+    eventually("the event arrives", || receiver.accepted().pop().filter(|one| one.path == "/d"));
+}
+
+#[test]
+fn a_former_name_neither_removes_a_sink_nor_passes_on_while_a_relay_uses_it() {
+    let (home, receiver) = (Home::with_outbox(), Receiver::start());
+    home.write("postrider.toml", format_file(&receiver, QUICK, &[UNNAMED, CRM]));
+    let relay = start(&home, "postrider.toml");
+    home.postrider(&["consumers", "rename", "webhook", "billing"]).expect(0);
+    home.postrider(&["consumers", "rename", "crm", "webhook"])
+        .expect(2)
+        .expect_stderr(&["still calls"]);
+    home.postrider(&["pause", "--sink", "billing"]).expect(2).expect_stderr(&["still calls"]);
+    stop(relay);
+    let removal = home.postrider(&["consumers", "remove", "webhook", "--yes"]).expect(2);
+    removal.expect_stderr(&["renamed to billing"]);
+}
+
+#[test]
+fn a_removed_sink_leaves_no_pause_to_the_next_sink_of_its_name() {
+    let (home, receiver) = (Home::with_outbox(), Receiver::start());
+    home.write("postrider.toml", format_file(&receiver, "", &[UNNAMED, CRM]));
+    home.postrider(&["run", "--once"]).expect(0);
+    home.postrider(&["pause", "--sink", "crm"]).expect(0);
+    home.write("postrider.toml", format_file(&receiver, "", &[UNNAMED]));
+    home.postrider(&["consumers", "remove", "crm", "--yes"]).expect(0);
+    home.postrider(&["consumers", "rename", "webhook", "crm"]).expect(0);
+    home.append(&[("k1", "Placed")]);
+    home.postrider(&["run", "--once"]).expect(0);
+    assert_eq!(receiver.accepted().len(), 1);
+}
+
+/// A program, or a relay of an earlier release, saves its checkpoints under the name that it has.
+#[test]
+fn checkpoints_under_the_new_name_of_a_sink_are_listed_and_removed_apart_from_it() {
+    let (home, receiver) = (Home::with_outbox(), Receiver::start());
+    home.write("postrider.toml", format_file(&receiver, "", &[UNNAMED, CRM]));
+    home.append(&[("k1", "Placed")]);
+    home.postrider(&["run", "--once"]).expect(0);
+    home.postrider(&["consumers", "rename", "webhook", "billing"]).expect(0);
+    home.write("postrider.toml", format_file(&receiver, "", &[("billing", "a", "")]));
+    let sql = "UPDATE postrider_checkpoint SET consumer = 'billing' WHERE consumer = 'crm'";
+    Connection::open(home.path("app.db")).expect("opened").execute(sql, []).expect(sql);
+    assert!(home.postrider(&["consumers", "list"]).out.contains("stored:billing"));
+    home.postrider(&["consumers", "remove", "stored:billing", "--yes"]).expect(0);
+    assert!(!home.postrider(&["consumers", "list"]).out.contains("stored:"));
+    home.postrider(&["run", "--once"]).expect(0);
+    assert_eq!(receiver.accepted().len(), 2);
 }
 
 #[test]

@@ -94,7 +94,8 @@ fn thousands_of_skips_leave_room_for_a_pause() {
     let sql = "WITH RECURSIVE copy (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM copy
             WHERE n < (SELECT 800000 / length(content -> '$.controls[0]') FROM postrider_record))
         UPDATE postrider_record SET content = json_set(content, '$.controls',
-            (SELECT json_group_array(content -> '$.controls[0]') FROM copy))
+            (SELECT json_group_array(json(skip)) FROM copy,
+                (SELECT content -> '$.controls[0]' AS skip FROM postrider_record)))
         RETURNING json_array_length(content, '$.controls')";
     assert!(file.query_row(sql, [], |row| row.get::<_, i64>(0)).expect("copied") > 4_000);
     home.postrider(&name_skip(&events[1])).expect(1).expect_stderr(&["no room", "withdraw"]);

@@ -72,15 +72,15 @@ pub struct SinkRecord {
     pub mark: Option<SinkMark>,
     /// Whether it has left the file, so that a relay need not have it.
     pub is_retired: bool,
-    /// Whether an operator has set `mark`, and no relay has run it yet. Only an operator can then
-    /// change it, so that a relay which restarts with its old file does not.
-    pub is_reserved: bool,
+    /// The marks that an operator has replaced since a relay last ran `mark`. A relay that restarts
+    /// with one of them must not undo the operator's change.
+    pub replaced: Vec<SinkMark>,
 }
 
 impl SinkRecord {
     /// Returns the record of a sink about which nothing else is known.
     pub fn new(id: ConsumerName, name: ConsumerName) -> Self {
-        Self { id, name, former: Vec::new(), mark: None, is_retired: false, is_reserved: false }
+        Self { id, name, former: Vec::new(), mark: None, is_retired: false, replaced: Vec::new() }
     }
 
     /// Gives the sink a new name, and keeps the present one among the earlier names.
@@ -92,6 +92,11 @@ impl SinkRecord {
     /// Returns whether `mark` has the recorded destination, filter and group.
     pub fn has_route(&self, mark: &SinkMark) -> bool {
         self.mark.as_ref().is_some_and(|own| own.find_split(mark).is_none())
+    }
+
+    /// Returns whether an operator has replaced the destination, filter and group of `mark`.
+    pub fn has_replaced(&self, mark: &SinkMark) -> bool {
+        self.replaced.iter().any(|old| old.find_split(mark).is_none())
     }
 
     /// Returns whether the sink has or had this name.

@@ -9,6 +9,9 @@ use std::sync::{Arc, Mutex};
 use super::{BoundSink, Wanted, choose_id};
 use crate::{ActiveControl, ConsumerName, Control, lock};
 
+/// Begins the name of a consumer whose identity is the name of another sink.
+const SHADOWED: &str = "stored:";
+
 /// The names of an outbox's sinks. Clones share them. Until they are pinned, as in a program that
 /// has no configuration file, each name is its own identity.
 #[derive(Clone, Default)]
@@ -28,7 +31,8 @@ impl View {
     fn to_id(&self, name: &ConsumerName) -> ConsumerName {
         let own = self.own.iter().find(|sink| sink.mark.name == *name).map(|sink| &sink.id);
         let found = own.or_else(|| Some(self.recorded.iter().find(|(_, it)| *it == name)?.0));
-        found.cloned().unwrap_or_else(|| choose_id(name, |id| self.recorded.contains_key(id)))
+        let found = found.cloned().or_else(|| name.as_str().strip_prefix(SHADOWED)?.parse().ok());
+        found.unwrap_or_else(|| choose_id(name, |id| self.recorded.contains_key(id)))
     }
 
     /// Returns no name that this process uses for another sink.
@@ -39,6 +43,8 @@ impl View {
         let other = self.recorded.get(id).unwrap_or(id);
         if names.is_empty() && self.to_id(other) == *id {
             names.push(other.clone());
+        } else if names.is_empty() {
+            names.extend(ConsumerName::new(format!("{SHADOWED}{id}")));
         }
         names
     }

@@ -13,7 +13,7 @@ pub enum Change {
     Unchanged,
     /// It has checkpoints, but no relay has recorded its settings.
     Kept,
-    /// It has checkpoints, and this differs: `destination`, `filter` or `settings`.
+    /// It has checkpoints, and this differs: `destination`, `filter`, `group` or `settings`.
     Changed(&'static str),
     /// It has no checkpoint.
     New,
@@ -103,6 +103,7 @@ fn compare(before: &SinkMark, now: &SinkMark) -> Change {
     let differences = [
         ("destination", before.destination != now.destination),
         ("filter", before.filter != now.filter),
+        ("group", before.group != now.group),
         ("settings", before.settings != now.settings),
     ];
     match differences.into_iter().find(|(_, differs)| *differs) {

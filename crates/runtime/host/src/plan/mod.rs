@@ -148,6 +148,9 @@ impl Plan {
         if stage == Stage::Before {
             plan.add_repeats(&config.mark_sinks(), &before.unwrap_or_default());
         }
+        let sinks = plan.setups.wanted.bind(config.mark_sinks());
+        let comparison = Comparison { config, sinks: &sinks, setups: &plan.setups };
+        plan.warnings.extend(comparison.list_replaced());
         plan.add_former_names(opened, config);
         plan.add_findings(&strays, &totals, config, opened, stage);
         Ok(plan)
@@ -262,7 +265,10 @@ impl SinkPlan {
 
     fn describe(&self) -> String {
         let send = self.send.map(|count| format!(", and will get {count} from the outbox"));
-        format!("sink {} is {}{}", self.name, self.change, send.unwrap_or_default())
+        // Whoever reads this has not renamed the sink, so it starts anew.
+        let former = self.change.former_name().map(|former| format!("new, in place of {former}"));
+        let change = former.unwrap_or_else(|| self.change.to_string());
+        format!("sink {} is {change}{}", self.name, send.unwrap_or_default())
     }
 
     fn describe_rename(
