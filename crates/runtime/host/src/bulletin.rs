@@ -9,8 +9,8 @@ use std::time::Duration;
 use postrider_core::{
     Code, Error, GroupName, NamedRecord, NamedRecords, Notice, RelayId, RelayStore, Result, codes,
 };
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use sha2::{Digest, Sha256};
 
 /// The time between two rounds of posting and reading. A change reaches the other relays within
@@ -24,13 +24,6 @@ pub(crate) const HEALTH: &str = "health";
 const DELETE_AFTER: Duration = Duration::from_secs(600);
 /// How long a relay tries to delete its report.
 const WITHDRAW_WITHIN: Duration = Duration::from_secs(2);
-
-/// A report that consists of texts.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Posting {
-    pub(crate) head: String,
-    pub(crate) details: Vec<String>,
-}
 
 /// One relay's access to the reports of one kind.
 pub(crate) struct Bulletin {
@@ -112,7 +105,7 @@ pub(crate) fn format_kind(subject: &str, group: &GroupName) -> String {
 /// When the database fails.
 pub async fn list_running(store: &RelayStore, group: &GroupName) -> Result<BTreeSet<RelayId>> {
     let live = store.leases.relays(group).await?;
-    let postings = Bulletin::about(store, group, HEALTH, "").read::<Posting>().await?;
+    let postings = Bulletin::about(store, group, HEALTH, "").read::<IgnoredAny>().await?;
     Ok(postings.into_keys().filter_map(|id| RelayId::new(id).ok()).chain(live).collect())
 }
 

@@ -85,9 +85,9 @@ impl Participant {
         }
         let facts = self.context.board().collect_facts();
         let reports = self.context.board().list_reports();
-        let postings = bulletin.exchange(&format_summary(&facts, &reports)).await?;
+        let mut postings = bulletin.exchange(&format_summary(&facts, &reports)).await?;
         let summaries = Vec::from_iter(peers.into_iter().filter_map(|relay| {
-            let summary = parse_summary(postings.get(relay.as_str())?, &self.codes)?;
+            let summary = parse_summary(postings.remove(relay.as_str())?, &self.codes)?;
             Some((relay, summary))
         }));
         let is_complete = self.context.board().take_summaries(&summaries);

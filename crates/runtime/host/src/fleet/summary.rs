@@ -7,10 +7,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use postrider_core::Code;
-use serde_json::json;
 
 use super::board::MemberState;
-use crate::bulletin::{Posting, hash_text};
+use crate::bulletin::hash_text;
 
 /// The subject under which summaries are posted.
 pub(super) const SUBJECT: &str = "summary";
@@ -19,6 +18,8 @@ pub(super) const SUBJECT: &str = "summary";
 type StoredReport = (String, Option<String>, Option<[u64; 4]>, bool, bool);
 /// A stored [`RelayFacts`], in the order of its fields.
 type StoredFacts = (u64, bool, u64, Option<String>, String);
+/// A stored [`Summary`], in the order of its fields.
+pub(super) type Posting = (StoredFacts, u32, StoredReport, BTreeMap<String, StoredReport>);
 
 /// The counts from a member's database.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -92,25 +93,19 @@ pub(super) fn format_summary(facts: &RelayFacts, reports: &[(String, Report)]) -
     let problem = facts.problem.map(|code| code.id.to_owned());
     let facts: StoredFacts =
         (facts.slots, facts.is_drained, facts.published, problem, facts.version.clone());
-    let unusual = stored.iter().filter(|(_, report)| *report != usual);
-    Posting {
-        head: json!([facts, names, usual]).to_string(),
-        details: unusual.map(|pair| json!(pair).to_string()).collect(),
-    }
+    let unusual = stored.into_iter().filter(|(_, report)| *report != usual);
+    let unusual = unusual.map(|(name, report)| (name.clone(), report)).collect();
+    (facts, names, usual, unusual)
 }
 
 /// Reads a relay's posting. Returns `None` if any part is unreadable, because a member whose report
 /// was skipped would look like most members. `codes` are the codes that this build knows.
-pub(super) fn parse_summary(posting: &Posting, codes: &[&'static Code]) -> Option<Summary> {
-    let (facts, names, usual): (StoredFacts, u32, StoredReport) =
-        serde_json::from_str(&posting.head).ok()?;
+pub(super) fn parse_summary(posting: Posting, codes: &[&'static Code]) -> Option<Summary> {
+    let (facts, names, usual, unusual) = posting;
     let (slots, is_drained, published, problem, version) = facts;
     let problem = find_code(problem.as_deref(), codes);
-    let mut unusual = BTreeMap::new();
-    for detail in &posting.details {
-        let (name, report): (String, StoredReport) = serde_json::from_str(detail).ok()?;
-        unusual.insert(name, parse_report(report, codes)?);
-    }
+    let unusual = unusual.into_iter().map(|(name, it)| Some((name, parse_report(it, codes)?)));
+    let unusual = unusual.collect::<Option<_>>()?;
     let facts = RelayFacts { slots, is_drained, published, problem, version };
     Some(Summary { facts, names, usual: parse_report(usual, codes)?, unusual })
 }
@@ -165,14 +160,12 @@ mod tests {
         reports.push(("acme".to_owned(), stuck));
         let facts = RelayFacts { slots: 8, version: "1.2.3".to_owned(), ..RelayFacts::default() };
         let mut posting = format_summary(&facts, &reports);
-        assert_eq!(
-            posting.details,
-            [r#"["acme",["failing","net.connect",[40,7,0,0],false,false]]"#]
-        );
+        let stored = serde_json::to_string(&posting.3).unwrap();
+        assert_eq!(stored, r#"{"acme":["failing","net.connect",[40,7,0,0],false,false]}"#);
 
-        let summary = parse_summary(&posting, &[NET_CONNECT]).unwrap();
+        let summary = parse_summary(posting.clone(), &[NET_CONNECT]).unwrap();
         assert_eq!((summary.facts, summary.usual, summary.unusual["acme"]), (facts, idle, stuck));
-        posting.details.push("[\"cut".to_owned());
-        assert!(parse_summary(&posting, &[NET_CONNECT]).is_none());
+        posting.3.values_mut().for_each(|report| report.0 = "a later state".to_owned());
+        assert!(parse_summary(posting, &[NET_CONNECT]).is_none());
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use postrider_core::{ConsumerName, Control, Notice, Sink, codes};
 use postrider_relay::{AttemptCounts, Fault, RelaySinks, RelayStatus, SinkSnapshot};
+use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::Instrument;
@@ -33,8 +34,8 @@ const SHORT_REST: Duration = Duration::from_secs(60);
 /// notices an outage within this time.
 const IDLE_AFTER: Duration = SUSPECT_AFTER.saturating_mul(2);
 
-/// How well a relay reaches a sink, worst first. Relays post the numbers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// How well a relay reaches a sink, worst first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Reach {
     /// The last check has failed.
     Down,
@@ -49,9 +50,6 @@ pub(super) enum Reach {
 }
 
 impl Reach {
-    pub(super) const ALL: [Self; 5] =
-        [Self::Down, Self::Failing, Self::Assumed, Self::Checked, Self::Delivering];
-
     fn is_bad(self) -> bool {
         self <= Self::Failing
     }
@@ -402,7 +400,8 @@ mod tests {
 
     #[test]
     fn two_relays_never_give_way_to_each_other() {
-        let pairs = Reach::ALL.map(|first| Reach::ALL.map(|second| [first, second])).concat();
+        let all = [Reach::Down, Reach::Failing, Reach::Assumed, Reach::Checked, Reach::Delivering];
+        let pairs = all.map(|first| all.map(|second| [first, second])).concat();
         for one in &pairs {
             for other in &pairs {
                 assert!(!(is_outdone(one, other) && is_outdone(other, one)), "{one:?} {other:?}");

@@ -11,22 +11,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use postrider_adapter::OpenSource;
-use postrider_core::{ConsumerName, GroupName, Result, codes};
-use serde_json::json;
+use postrider_core::{ConsumerName, GroupName, Result};
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::reach::{Reach, Reaches, SinkProbes, is_unchecked};
+use super::reach::{Reaches, SinkProbes, is_unchecked};
 use super::sink::{RecentAttempts, SinkCondition};
 use super::witness::Witness;
-use crate::bulletin::{Bulletin, HEALTH, Posting, ROUND, describe_failure};
+use crate::bulletin::{Bulletin, HEALTH, ROUND};
 use crate::config::Config;
 use crate::reason::{Reason, merge_reasons};
 use crate::running::RunningRelay;
 
-/// The other relays' postings. The head is the relay's id. A detail is a [`Witness`], or a JSON
-/// array, whose length tells which field of a [`Report`] it belongs to.
+/// What a relay posts. The fields are a stored format.
+#[derive(Serialize, Deserialize)]
+struct Posting {
+    faults: Vec<Witness>,
+    attempts: Vec<(ConsumerName, RecentAttempts)>,
+    reaches: Reaches,
+}
+
+/// The other relays' postings, by their ids.
 type Postings = BTreeMap<String, Posting>;
 
 /// The time after which a round is given up, so that a database that hangs leaves no old fault.
@@ -41,22 +48,12 @@ pub(crate) struct Report {
     pub(super) reaches: Reaches,
 }
 
-impl Report {
-    fn parse(posting: &Posting, config: &Config) -> Self {
-        let mut report = Self::default();
-        let witnesses = posting.details.iter().filter_map(|text| serde_json::from_str(text).ok());
-        let witnesses: Vec<Witness> = witnesses.collect();
-        for text in &posting.details {
-            if let Ok((sink, all, failed, is_blocked)) = serde_json::from_str(text) {
-                report.attempts.push((sink, RecentAttempts { all, failed, is_blocked }));
-            } else if let Ok((sink, level)) = serde_json::from_str::<(_, usize)>(text) {
-                report.reaches.extend(Reach::ALL.get(level).map(|reach| (sink, *reach)));
-            } else {
-                report.faults.extend(parse_fault(&posting.head, text, &witnesses, config));
-            }
-        }
-        report
-    }
+fn read_reports(postings: Postings, config: &Config) -> Vec<Report> {
+    let read = |(relay, Posting { faults, attempts, reaches }): (String, Posting)| {
+        let faults = faults.into_iter().map(|one| one.into_reason(&relay, config)).collect();
+        Report { faults, attempts, reaches }
+    };
+    postings.into_iter().map(read).collect()
 }
 
 /// Returns the lasting faults that a group's relays have posted, one for each cause.
@@ -64,7 +61,7 @@ pub async fn read_reasons(opened: &OpenSource, config: &Config, group: &GroupNam
     // An error is ignored, because the caller's other reads report a failing database.
     let bulletin = Bulletin::about(&opened.store, group, HEALTH, "");
     let postings: Postings = bulletin.read().await.unwrap_or_default();
-    let faults = postings.values().flat_map(|posting| Report::parse(posting, config).faults);
+    let faults = read_reports(postings, config).into_iter().flat_map(|report| report.faults);
     let mut reasons = merge_reasons(faults.map(|(reason, _)| reason).collect());
     reasons.retain(Reason::is_lasting);
     reasons
@@ -89,13 +86,12 @@ pub(crate) async fn share(
                 Some(()) = probes.finish_check() => {}
             }
             let config = current.borrow().clone();
-            let details = format_details(&relay, &config, &probes.update(&relay.peers.borrow()));
-            pause = if details.is_empty() { ROUND.max(idle_poll) } else { ROUND };
+            let own = build_posting(&relay, &config, probes.update(&relay.peers.borrow()));
+            pause = if own.is_none() { ROUND.max(idle_poll) } else { ROUND };
             // An error is ignored, because the relay itself reports a database that fails.
-            let round = timeout(ROUND_TIMEOUT, exchange(&relay, details, &mut bulletin)).await;
+            let round = timeout(ROUND_TIMEOUT, exchange(&relay, own, &mut bulletin)).await;
             let postings = round.ok().and_then(Result::ok).unwrap_or_default();
-            let peers = postings.values().map(|posting| Report::parse(posting, &config));
-            relay.peers.send_replace(peers.collect());
+            relay.peers.send_replace(read_reports(postings, &config));
             probes.give_way(&relay.peers.borrow());
             probes.update(&relay.peers.borrow());
         }
@@ -106,11 +102,11 @@ pub(crate) async fn share(
 
 async fn exchange(
     relay: &RunningRelay,
-    details: Vec<String>,
+    own: Option<Posting>,
     bulletin: &mut Bulletin,
 ) -> Result<Postings> {
-    if !details.is_empty() {
-        return bulletin.exchange(&Posting { head: relay.id.to_string(), details }).await;
+    if let Some(own) = own {
+        return bulletin.exchange(&own).await;
     }
     bulletin.withdraw().await;
     let is_alone = relay.peers.borrow().is_empty() && has_all_partitions(relay);
@@ -123,51 +119,19 @@ fn has_all_partitions(relay: &RunningRelay) -> bool {
     !held.is_empty() && known.list_sink_rows().all(|row| row.ended || held.contains(&row.partition))
 }
 
-fn format_details(relay: &RunningRelay, config: &Config, reaches: &Reaches) -> Vec<String> {
-    let sinks = relay.status.snapshot().sinks;
+/// Returns `None` if the relay has nothing to post.
+fn build_posting(relay: &RunningRelay, config: &Config, mut reaches: Reaches) -> Option<Posting> {
     let mut faults = relay.status.list_faults();
-    let mut details = Vec::new();
     // A relay that is drained or cannot use its database is no help to a peer.
-    if faults.iter().all(|fault| fault.is_of_sink) {
-        details.extend(reaches.iter().map(|(sink, reach)| json!([sink, *reach as u8])));
+    if faults.iter().any(|fault| !fault.is_of_sink) {
+        reaches.clear();
     }
     // A start and a drain make a relay unready too, but are no failures.
     faults.retain(|fault| (fault.sink.is_some() || fault.cause.is_some()) && !is_unchecked(fault));
-    let witnesses = faults.iter().filter_map(|fault| Witness::new(fault, &relay.status, config));
-    details.extend(witnesses.map(|witness| json!(witness)));
-    details.extend(faults.into_iter().chain(relay.status.find_pruning_fault()).map(|fault| {
-        let condition = SinkCondition::of(&fault, &sinks).as_str();
-        let sink = if fault.is_of_sink { fault.sink } else { None };
-        let cause = fault.cause.unwrap_or(fault.code);
-        json!([sink, condition, fault.code.id, cause.id, fault.is_unready])
-    }));
-    let failing = RecentAttempts::list_own(relay).into_iter().filter(|(_, one)| one.is_failing());
-    details.extend(failing.map(|(sink, one)| json!([sink, one.all, one.failed, one.is_blocked])));
-    details.iter().map(ToString::to_string).collect()
-}
-
-fn parse_fault(
-    relay: &str,
-    text: &str,
-    witnesses: &[Witness],
-    config: &Config,
-) -> Option<(Reason, SinkCondition)> {
-    let (sink, word, effect, cause, is_unready): (Option<ConsumerName>, &str, &str, &str, bool) =
-        serde_json::from_str(text).ok()?;
-    let condition = SinkCondition::FAULTY.into_iter().find(|one| one.as_str() == word)?;
-    let witness = witnesses.iter().find(|one| one.is_of(sink.as_ref(), effect, cause));
-    let effect = config.kinds.find_code(effect).unwrap_or(codes::RELAY_READY);
-    let code = config.kinds.find_code(cause).unwrap_or(effect);
-    let subject = sink.as_ref().map(|sink| format!("sink {sink}: ")).unwrap_or_default();
-    let text = match witness {
-        Some(witness) => witness.describe(relay, code, effect),
-        None => describe_failure(relay, Some(code)).prefixed(&subject).into(),
-    };
-    let relays = vec![relay.to_owned()];
-    let reason = Reason { sink, is_unready, relays, ..Reason::new(effect, code, text) };
-    // The other relays deliver in place of one that stands aside.
-    let condition =
-        if witness.is_some_and(|it| it.is_aside) { SinkCondition::Flowing } else { condition };
-    let stuck = witness.map(Witness::list_stuck).unwrap_or_default();
-    Some((reason.with_stuck(stuck, &config.format_selection()), condition))
+    let faults = faults.into_iter().chain(relay.status.find_pruning_fault());
+    let faults = Vec::from_iter(faults.map(|fault| Witness::new(fault, &relay.status, config)));
+    let mut attempts = Vec::from_iter(RecentAttempts::list_own(relay));
+    attempts.retain(|(_, one)| one.is_failing());
+    let is_empty = faults.is_empty() && attempts.is_empty() && reaches.is_empty();
+    (!is_empty).then_some(Posting { faults, attempts, reaches })
 }

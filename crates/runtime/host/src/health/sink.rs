@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 
 use postrider_core::{ConsumerName, Step};
 use postrider_relay::{Fault, SinkSnapshot, SinkState};
+use serde::{Deserialize, Serialize};
 
 use super::reach::is_unchecked;
 use crate::running::RunningRelay;
 
 /// What a sink is doing, worst first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum SinkCondition {
     /// It is stopped until an operator acts.
     Halted,
@@ -24,9 +25,7 @@ pub enum SinkCondition {
 }
 
 impl SinkCondition {
-    pub(super) const FAULTY: [Self; 3] = [Self::Halted, Self::Outage, Self::Stalled];
-
-    /// Returns the word in the API and in the relays' reports.
+    /// Returns the word in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Halted => "halted",
@@ -69,7 +68,7 @@ impl SinkCondition {
 }
 
 /// One relay's attempts of the last minute at one sink.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct RecentAttempts {
     /// All attempts.
     pub all: u64,
