@@ -138,9 +138,10 @@ pub struct ChangesConfig {
     /// is no limit.
     #[setting(range = 1..=100_000_000)]
     pub snapshot_rate: Option<u64>,
-    /// Reads a table again when its columns, name, key or partitions have changed. Such a change
-    /// can alter rows without an event.
-    pub snapshot_on_schema_change: bool,
+    /// Whether a table is read again after its columns, name, key or partitions have changed. By
+    /// default it is if that has altered rows without an event, unless `snapshot = "never"`. With
+    /// `true`, it is after every such change, even a new column without values.
+    pub snapshot_on_schema_change: Option<bool>,
     /// The layout of the payload: Postrider's own, Debezium's, or the flat row, as after Debezium's
     /// `ExtractNewRecordState`. The last two come without or with schemas.
     pub envelope: Envelope,
@@ -189,6 +190,12 @@ impl ChangesConfig {
             interval: self.interval_handling.unwrap_or_default(),
             hstore: self.hstore_handling.unwrap_or_default(),
         }
+    }
+
+    /// Returns whether a table is read again after a change of its schema. `can_repair` says
+    /// whether the change has left wrong rows in a consumer's copy, which a snapshot corrects.
+    pub(crate) fn follows_schema(&self, can_repair: bool) -> bool {
+        self.snapshot_on_schema_change.unwrap_or(can_repair && self.snapshot != SnapshotMode::Never)
     }
 
     /// Refuses a setting for the form of values that has no effect with the envelope.

@@ -26,7 +26,18 @@ pub(crate) enum SilentKind {
     Column,
     /// All partitions have new files. The log may yet show that the whole table was truncated.
     AllFiles,
+    /// Rows are gone, and all others are as they were.
+    Removal,
     Other,
+}
+
+/// How the schema that a consumer sees has changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SchemaChange {
+    /// Columns are new, or have other types. If that has altered values, it is a silent change too.
+    Widened,
+    /// The name or the key is another, or a column was renamed or dropped.
+    Reshaped,
 }
 
 /// One table's metadata at two catalog polls, and what else is needed to compare them.
@@ -47,15 +58,21 @@ pub(crate) struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
-    /// Returns whether the table's name, key or columns differ.
-    pub(crate) fn has_other_schema(&self) -> bool {
+    /// Returns how the table's name, key and columns differ, if they do.
+    pub(crate) fn compare_schemas(&self) -> Option<SchemaChange> {
         let list = |table: &TableMetadata| {
-            let sent = table.columns.values().filter(|column| self.is_sent(column));
-            sent.map(|one| (one.name.clone(), one.type_id, one.modifier)).collect::<Vec<_>>()
+            let sent = table.columns.iter().filter(|(_, column)| self.is_sent(column));
+            Vec::from_iter(sent.map(|(at, it)| ((*at, it.name.clone()), (it.type_id, it.modifier))))
         };
-        self.old.name != self.new.name
+        let (old, new) = (list(self.old), list(self.new));
+        let kept = new.iter().filter(|((number, _), _)| self.old.columns.contains_key(number));
+        if self.old.name != self.new.name
             || self.old.key != self.new.key
-            || list(self.old) != list(self.new)
+            || !old.iter().map(|it| &it.0).eq(kept.map(|it| &it.0))
+        {
+            return Some(SchemaChange::Reshaped);
+        }
+        (old != new).then_some(SchemaChange::Widened)
     }
 
     /// Returns the silent changes of the columns, and then those of the partitions.
@@ -69,7 +86,7 @@ impl Comparison<'_> {
         changes.extend(describe_partitions(&self.list_attached(), "attached", SilentKind::Other));
         let gone = self.old.files.iter().filter(|(id, _)| !self.new.files.contains_key(id));
         let gone = Vec::from_iter(gone.map(|(_, file)| &*file.name));
-        changes.extend(describe_partitions(&gone, "detached or dropped", SilentKind::Other));
+        changes.extend(describe_partitions(&gone, "detached or dropped", SilentKind::Removal));
         // A truncate of the whole table replaces all files too, and the log has an event for it.
         let kind = if self.has_only_new_files() { SilentKind::AllFiles } else { SilentKind::Other };
         let is_logged_truncate = kind == SilentKind::AllFiles && self.was_truncated;

@@ -137,6 +137,12 @@ impl TableSchema {
         cleared.any(|name| sends(self, name) && !sends(old, name))
     }
 
+    /// Returns whether this schema has the name and the key of `old`, and the names of its columns.
+    pub(crate) fn has_all_of(&self, old: &Self) -> bool {
+        let has = |name: &String| self.columns.iter().any(|(own, ..)| own == name);
+        self.name == old.name && self.has_same_key(old) && old.columns.iter().all(|it| has(&it.0))
+    }
+
     /// Returns whether a consumer can see no difference between the two schemas.
     pub(crate) fn is_like(&self, other: &Self) -> bool {
         self.name == other.name && self.columns == other.columns && self.has_same_key(other)

@@ -79,7 +79,8 @@ impl Stream<'_> {
         }
         let Some(old) = changed else { return Ok(()) };
         let config = &self.shared.config;
-        let mut needs_snapshot = config.snapshot_on_schema_change;
+        // The poll of the catalog finds out whether a new column or type has altered any values.
+        let mut needs_snapshot = config.follows_schema(!table.schema.has_all_of(old));
         if !old.has_same_key(&table.schema) {
             state.key_since = Some(stamp.position.encode()?);
             // The rows that waited to be read again can't be found by their former keys.

@@ -99,9 +99,9 @@ async fn a_key_in_another_form_causes_no_deletes_and_a_first_key_brings_a_snapsh
 }
 
 #[tokio::test]
-async fn rows_that_change_without_an_event_are_read_again_if_asked() {
+async fn rows_that_change_without_an_event_are_read_again() {
     let fixture = Fixture::new(PARTITIONED).await;
-    let config = configure([items().find_deletes(true)]).snapshot_on_schema_change(true);
+    let config = configure([items().find_deletes(true)]);
     let mut consumer = fixture.start(config).await;
     for sql in [
         "ALTER TABLE items ATTACH PARTITION high FOR VALUES FROM (10) TO (20)",

@@ -107,7 +107,8 @@ async fn check_silent_changes(version: Version) {
     let names = (b'a'..).take(cases.len()).map(|letter| format!("public.{}", char::from(letter)));
     let config = configure(names.clone().chain(["public.mark".into()]).map(TableConfig::new));
     let tables = [types, &tables, "ANALYZE m"].concat();
-    let (fixture, mut consumer) = start(version, &tables, config.table_events(true)).await;
+    let config = config.snapshot_on_schema_change(false).table_events(true);
+    let (fixture, mut consumer) = start(version, &tables, config).await;
     let changes = Vec::from_iter(cases.iter().map(|case| case.1.replace("REWRITE", rewrite)));
     run_while_stopped(&fixture, &mut consumer, &changes.join(";")).await;
     let mut events = settle(&mut consumer).await;
@@ -186,13 +187,38 @@ async fn a_renamed_label_in_the_key_brings_the_new_key_and_deletes_the_old_one()
 }
 
 #[tokio::test]
-async fn a_rewrite_brings_a_schema_event_and_then_a_snapshot_if_asked() {
-    let config = configure([items()]).snapshot_on_schema_change(true).table_events(true);
+async fn a_rewrite_brings_a_schema_event_and_then_a_snapshot() {
+    let config = configure([items()]).table_events(true);
     let table = create_plain("items", "int", "5");
     let (fixture, mut consumer) = start(Version::V15, &table, config).await;
     fixture.sql.run("ALTER TABLE items ALTER v TYPE int USING v * 100").await;
     assert_eq!(consumer.take_ops(4).await, ["schema", "snapshot_begin", "read 1", "snapshot_end"]);
     assert_eq!(consumer.replica["1"], json!({"id": 1, "v": 500}));
+}
+
+#[tokio::test]
+async fn by_default_only_a_migration_that_leaves_wrong_rows_brings_a_snapshot() {
+    let tables = create_plain("items", "varchar(5)", "'5'") + &create_parted("parted");
+    let (fixture, mut consumer) = start(Version::V15, &tables, configure_all()).await;
+    for (migration, is_read) in [
+        ("ADD w int", false),
+        ("ALTER v TYPE varchar(9)", false),
+        ("ALTER v TYPE bigint USING v::bigint * 100", true),
+        ("ADD x int DEFAULT 7", true),
+        ("RENAME x TO y", true),
+        ("DROP y", true),
+    ] {
+        let sql = format!("ALTER TABLE items {migration}; UPDATE items SET id = id");
+        run_while_stopped(&fixture, &mut consumer, &sql).await;
+        let events = settle(&mut consumer).await;
+        assert_eq!(events.contains(&"read public.items".to_owned()), is_read, "{migration}");
+    }
+    assert_eq!(consumer.replica["1"], json!({"id": 1, "v": 500, "w": null}));
+
+    // No snapshot could remove the rows of a partition from this copy, so the report stays.
+    run_while_stopped(&fixture, &mut consumer, "DROP TABLE parted_2").await;
+    assert_eq!(settle(&mut consumer).await, [""; 0]);
+    assert!(list_stale(&consumer).await[0].contains("detached or dropped"));
 }
 
 #[tokio::test]

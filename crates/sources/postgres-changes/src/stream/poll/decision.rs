@@ -9,7 +9,7 @@ mod tests;
 use crate::catalog::PublishedTable;
 use crate::catalog::history::TableHistory;
 use crate::catalog::metadata::PublicationVersion;
-use crate::catalog::silent::{SilentChange, SilentKind};
+use crate::catalog::silent::{SchemaChange, SilentChange, SilentKind};
 use crate::config::{ChangesConfig, SnapshotMode, TableConfig};
 use crate::session::state::{SchemaEvent, TableState};
 use crate::table::row_key::is_sent;
@@ -65,7 +65,7 @@ pub(super) fn decide_listing(
     ListingChange::Redefined(if state.metadata.is_some() {
         // The comparison of the metadata, later in the poll, knows more and decides instead.
         Remedy::None
-    } else if config.snapshot_on_schema_change {
+    } else if config.follows_schema(true) {
         Remedy::Snapshot
     } else if has_other_partitions {
         Remedy::Warning
@@ -126,7 +126,7 @@ pub(super) fn decide_column_lists(
     }
     Some(if !has_other_columns && !has_other_hashes {
         Remedy::None
-    } else if config.snapshot_on_schema_change
+    } else if config.follows_schema(true)
         || (has_other_columns && config.snapshot != SnapshotMode::Never)
     {
         Remedy::Snapshot
@@ -145,17 +145,21 @@ pub(super) struct SilentDecision {
 }
 
 /// Decides what follows after DDL has altered a table's values without writing rows to the log.
-/// `has_other_schema` says whether the table's name, key or sent columns differ too.
+/// `schema` says whether the table's name, key or sent columns differ too.
 pub(super) fn decide_silent_changes(
     state: &TableState,
     rule: &TableConfig,
     changes: &[SilentChange],
-    has_other_schema: bool,
+    schema: Option<SchemaChange>,
     config: &ChangesConfig,
 ) -> SilentDecision {
     let has_other_keys = changes.iter().any(|change| change.alters_key);
+    // A snapshot alone removes no row from the copy, and would only end the warning about them.
+    let can_remove = rule.find_deletes || config.table_events;
+    let can_repair = schema == Some(SchemaChange::Reshaped)
+        || changes.iter().any(|change| can_remove || change.kind != SilentKind::Removal);
     let is_asked_for =
-        config.snapshot_on_schema_change && (has_other_schema || !changes.is_empty());
+        (schema.is_some() || !changes.is_empty()) && config.follows_schema(can_repair);
     // The rows that wait to be read again can't be found by their former keys.
     let loses_rows = has_other_keys && !state.reread.is_empty();
     // Only a snapshot sends the deletes for the former keys.
@@ -163,7 +167,7 @@ pub(super) fn decide_silent_changes(
         has_other_keys && rule.find_deletes && config.snapshot != SnapshotMode::Never;
     let events = changes.iter().map(|change| match change.kind {
         SilentKind::Column => SchemaEvent::UnlessSent,
-        SilentKind::AllFiles | SilentKind::Other => SchemaEvent::Always,
+        SilentKind::AllFiles | SilentKind::Removal | SilentKind::Other => SchemaEvent::Always,
     });
     SilentDecision {
         has_other_keys,

@@ -92,9 +92,9 @@ impl Stream<'_> {
             let Some(mut changes) = found.await else { return };
             changes.extend(list_brief_partitions(&state, &new));
 
-            let has_other_schema = comparison.has_other_schema();
+            let schema = comparison.compare_schemas();
             let config = &self.shared.config;
-            let decision = decide_silent_changes(&state, &rule, &changes, has_other_schema, config);
+            let decision = decide_silent_changes(&state, &rule, &changes, schema, config);
             self.apply_silent_changes(member, &changes, &decision);
             // The log does not announce a new enum label or composite attribute, so build the table
             // again.
@@ -182,7 +182,7 @@ fn list_brief_partitions(state: &TableState, new: &TableMetadata) -> Vec<SilentC
     let gone = state.new_partitions.iter().filter(|(id, _)| !new.files.contains_key(id));
     let describe = |(_, name)| SilentChange {
         cause: format!("partition {name:?} was detached or dropped"),
-        kind: SilentKind::Other,
+        kind: SilentKind::Removal,
         alters_key: false,
     };
     gone.map(describe).collect()

@@ -20,6 +20,10 @@ fn without_snapshots() -> ChangesConfig {
     configure().snapshot(SnapshotMode::Never)
 }
 
+fn without_repairs() -> ChangesConfig {
+    configure().snapshot_on_schema_change(false)
+}
+
 fn captured() -> TableState {
     TableState { membership: Some(MEMBERSHIP.to_owned()), ..TableState::default() }
 }
@@ -94,17 +98,16 @@ fn a_row_that_init_has_replaced_by_an_equivalent_one_causes_no_snapshot() {
 #[test]
 fn other_partitions_get_a_remedy_here_only_if_no_metadata_can_be_compared() {
     let member = PublishedTable { partitions: "other".to_owned(), ..publish(MEMBERSHIP) };
-    let eager = configure().snapshot_on_schema_change(true);
     let known = TableState { metadata: Some(TableMetadata::default()), ..captured() };
     let decide = |state, config| decide_listing(state, &list(&member), config);
-    let (unknown, usual) = (captured(), configure());
-    assert_eq!(decide(&unknown, &usual), Redefined(Remedy::Warning));
-    assert_eq!(decide(&unknown, &eager), Redefined(Remedy::Snapshot));
-    assert_eq!(decide(&known, &eager), Redefined(Remedy::None));
+    let (unknown, usual, never) = (captured(), configure(), without_snapshots());
+    assert_eq!(decide(&unknown, &never), Redefined(Remedy::Warning));
+    assert_eq!(decide(&unknown, &usual), Redefined(Remedy::Snapshot));
+    assert_eq!(decide(&known, &usual), Redefined(Remedy::None));
 }
 
 #[test]
-fn other_columns_get_a_snapshot_and_other_hashes_a_warning() {
+fn other_columns_and_other_hashes_get_a_snapshot_or_a_warning() {
     let metadata = from_value(json!({ "columns": { "1": { "name": "mail" } } })).unwrap();
     let state = TableState {
         lists: Some(Default::default()),
@@ -118,7 +121,8 @@ fn other_columns_get_a_snapshot_and_other_hashes_a_warning() {
         (rule().hide(vec!["absent".into()]), configure(), Some(Remedy::None)),
         (rule().hide(vec!["mail".into()]), configure(), Some(Remedy::Snapshot)),
         (rule().hide(vec!["mail".into()]), without_snapshots(), Some(Remedy::Warning)),
-        (rule().hash(vec!["mail".into()]), configure(), Some(Remedy::Warning)),
+        (rule().hash(vec!["mail".into()]), configure(), Some(Remedy::Snapshot)),
+        (rule().hash(vec!["mail".into()]), without_repairs(), Some(Remedy::Warning)),
     ] {
         assert_eq!(decide_column_lists(&state, &rule, &config), expected, "{rule:?}");
     }
@@ -128,16 +132,16 @@ fn other_columns_get_a_snapshot_and_other_hashes_a_warning() {
 fn altered_keys_get_a_snapshot_if_rows_or_deletes_would_be_lost() {
     let waiting = TableState { reread: vec![vec!["7".to_owned()]], ..captured() };
     for (state, find_deletes, alters_key, config, expected) in [
-        (captured(), false, true, configure(), false),
-        (captured(), false, false, configure().snapshot_on_schema_change(true), true),
-        (captured(), true, true, configure(), true),
+        (captured(), false, true, without_repairs(), false),
+        (captured(), false, false, configure(), true),
+        (captured(), true, true, without_repairs(), true),
         (captured(), true, true, without_snapshots(), false),
-        (waiting.clone(), true, false, configure(), false),
+        (waiting.clone(), true, false, without_repairs(), false),
         (waiting, false, true, without_snapshots(), true),
     ] {
         let rule = TableConfig::new("s.t").find_deletes(find_deletes);
         let changes = [SilentChange { cause: String::new(), kind: SilentKind::Other, alters_key }];
-        let decision = decide_silent_changes(&state, &rule, &changes, false, &config);
+        let decision = decide_silent_changes(&state, &rule, &changes, None, &config);
         assert_eq!(decision.needs_snapshot, expected, "{state:?} {rule:?} {alters_key}");
     }
 }
