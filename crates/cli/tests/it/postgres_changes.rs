@@ -9,7 +9,7 @@ use crate::names::check_metrics;
 
 const TABLES: &str = "CREATE TABLE orders (id int PRIMARY KEY, note text, secret text);
     CREATE TABLE items (id int PRIMARY KEY);
-    CREATE TABLE visits (page text);
+    CREATE TABLE visits (page text); ALTER TABLE visits REPLICA IDENTITY FULL;
     INSERT INTO orders SELECT n, 'old', 's' FROM generate_series(1, 3) AS n;
     INSERT INTO items VALUES (1);
     ANALYZE orders, items, visits";
@@ -323,7 +323,8 @@ fn the_doctor_names_each_missing_right_and_the_least_rights_deliver() {
     fixture.run_sql(&format!("GRANT SELECT ON orders TO {role}"));
     fixture.configure(&url, &format!("{ORDERS}{VISITS}"));
     expect_check("tables.unpublished");
-    expect_check("tables.identity");
+    fixture.run_sql("ALTER TABLE visits REPLICA IDENTITY DEFAULT");
+    expect_check("tables.entry");
     fixture.configure(&url, "[[source.table]]\nname = 'public.nope'");
     expect_check("tables.entry");
     fixture.configure(&url, ORDERS);

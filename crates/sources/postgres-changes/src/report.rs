@@ -363,8 +363,9 @@ async fn advise_on_tables(
         }
         advice.weaker.extend(rights::advise(info, &matched.chosen.rule, &matched.key));
         for note in describe_guesses(&matched, sinks).into_iter().chain(matched.notes) {
-            // A column that nobody has hidden is missing from the events.
-            let is_loss = note.code == Some(codes::TABLES_SKIPPED);
+            // The events lack a column or an operation that nobody has left out.
+            let is_loss =
+                [codes::TABLES_SKIPPED, codes::TABLES_UNPUBLISHED].map(Some).contains(&note.code);
             let list = if is_loss { &mut advice.attention } else { &mut advice.weaker };
             list.push(note.prefixed(&prefix));
         }

@@ -134,14 +134,16 @@ impl<'a> KeyAdvice<'a> {
                              updates and deletes would lack it"
                         ),
                     )
-                    .with_remedy(format!(
-                        "set operations = [\"insert\", \"truncate\"], or {}",
-                        self.format_remedy()
-                    )),
+                    .with_remedy(self.format_choice()),
                 ),
                 Some(_) => None,
             }
         })
+    }
+
+    /// Returns advice to leave out updates and deletes, or else to let the log identify their rows.
+    pub(crate) fn format_choice(&self) -> String {
+        format!("set operations = [\"insert\", \"truncate\"], or {}", self.format_remedy())
     }
 
     /// Returns advice such as "run ALTER TABLE …" that gives the table a replica identity with all
@@ -219,12 +221,12 @@ impl<'a> KeyAdvice<'a> {
         let mut notes = Vec::new();
         if has_old_rows(rule) && !info.has_identity {
             notes.push(
-                codes::TABLES_IDENTITY
+                codes::TABLES_UNPUBLISHED
                     .notice(
                         "the table has no replica identity, so its updates and deletes are not \
                          sent",
                     )
-                    .with_remedy(format!("{}; then run postrider init", self.format_remedy())),
+                    .with_remedy(format!("{}; then run postrider init", self.format_choice())),
             );
         }
         let columns = key.join(", ");

@@ -167,7 +167,8 @@ pub(super) fn describe_withheld(column: &str) -> Notice {
 
 fn describe_owner(info: &TableInfo) -> Notice {
     Notice::new(None, "another role owns it").with_remedy(format!(
-        "run postrider init as a superuser, or as a member of the role that owns {}",
+        "run postrider init as a member of the role that owns {}; if that role does not own \
+         Postrider's tables, give this source a `schema` of its own",
         info.quote_name()
     ))
 }
@@ -244,9 +245,11 @@ fn find_problem(
         .with_remedy("choose another replica identity")
     } else if rule.filter.is_some() && rule.apply_on == ApplyOn::Server && version < 150_000 {
         Notice::new(None, "a filter on the server needs PostgreSQL 15")
-    } else if !rule.operations.is_empty() && has_old_rows(rule) && !info.has_identity {
-        Notice::new(None, "updates and deletes need a replica identity")
-            .with_remedy(keys.format_remedy())
+    } else if has_old_rows(rule) && !info.has_identity && info.publication.is_none() {
+        // A published table is not refused, because `init` must move it to the publication of
+        // inserts. Until then the application's updates fail.
+        Notice::new(None, "its updates and deletes need a replica identity")
+            .with_remedy(keys.format_choice())
     } else if info.other_identity.is_some() && has_old_rows(rule) {
         Notice::new(None, "a partition has another replica identity")
             .with_remedy(keys.format_partition_remedy())

@@ -65,7 +65,8 @@ async fn a_child_stays_unsent_and_is_named_until_the_owner_opts_in() {
 #[tokio::test]
 async fn topics_and_keys_stay_even_without_init_and_for_tables_that_had_no_row() {
     let tables = r#"CREATE TABLE "Order Lines" (a int, b int, PRIMARY KEY (b, a));
-        CREATE TABLE price (sku text NOT NULL UNIQUE); INSERT INTO price VALUES ('old');"#;
+        CREATE TABLE price (sku text NOT NULL UNIQUE); ALTER TABLE price REPLICA IDENTITY FULL;
+        INSERT INTO price VALUES ('old');"#;
     let fixture = Fixture::new(&[TWINS, tables].concat()).await;
     let config = || configure([TableConfig::new("public.*")]).envelope(Envelope::Debezium);
     let mut consumer = start_in_first_format(&fixture, config()).await;

@@ -106,9 +106,11 @@ async fn each_envelope_picks_its_key_and_none_picks_a_hidden_one() {
         ALTER TABLE h_other REPLICA IDENTITY USING INDEX h_other_x_key";
     let fixture = create(setup).await;
     let config = configure([
-        TableConfig::new("public.e_hidden").hide(texts(&["secret"])),
-        TableConfig::new("public.f_unlisted").columns(texts(&["x"])),
-        TableConfig::new("public.*"),
+        only_inserts("public.e_hidden").hide(texts(&["secret"])),
+        only_inserts("public.f_unlisted").columns(texts(&["x"])),
+        TableConfig::new("public.g_wide"),
+        TableConfig::new("public.h_other"),
+        only_inserts("public.*"),
     ]);
     for (envelope, wanted) in [
         (Envelope::Native, ["x", "", "x", "", "", "x", "id x", "x"]),
@@ -128,7 +130,7 @@ async fn the_advised_statements_give_each_partition_its_identity() {
         CREATE TABLE "S"."a ""b" PARTITION OF middle DEFAULT;
         CREATE UNIQUE INDEX "By Id" ON items (id); INSERT INTO items VALUES (1)"#;
     let fixture = create(setup).await;
-    let note = plan(&fixture, &configure([items()])).await.remove(0).notes.remove(0);
+    let note = fixture.open(configure([items()])).await.prepare().await.unwrap_err().chain();
     assert!(note.contains(r#""public"."items" REPLICA IDENTITY USING INDEX "By Id""#), "{note}");
     fixture.sql.run(find_statements(&note)).await;
     let mut consumer = fixture.start(stream_only(items())).await;
@@ -223,7 +225,7 @@ async fn a_renamed_column_of_a_named_key_stops_the_sink_until_the_entry_is_corre
 #[tokio::test]
 async fn a_quiet_table_whose_events_had_no_key_gets_one_and_a_snapshot() {
     let fixture = create("CREATE TABLE items (id int NOT NULL)").await;
-    let mut consumer = fixture.start(configure([items()])).await;
+    let mut consumer = fixture.start(configure([only_inserts("public.items")])).await;
     consumer.finish_snapshots().await;
     fixture.sql.run("INSERT INTO items VALUES (1)").await;
     assert_eq!(take_member(&mut consumer, 1, "key").await, json!([null]));

@@ -26,7 +26,10 @@ async fn an_excluded_table_stays_out_when_it_is_detached_or_renamed_until_an_ent
     let source = fixture.open(configure([everything()]).exclude(exclude.clone())).await;
     source.prepare().await.unwrap();
     fixture.sql.run("ALTER TABLE login DETACH PARTITION january").await;
-    fixture.sql.run("ALTER TABLE person RENAME TO people; CREATE TABLE note (id int)").await;
+    fixture
+        .sql
+        .run("ALTER TABLE person RENAME TO people; CREATE TABLE note (id int PRIMARY KEY)")
+        .await;
     source.prepare().await.unwrap();
     assert_eq!(list_published(&fixture).await, "note");
     let advice = source.advice(&source.report().await.unwrap()).await.unwrap();
@@ -77,7 +80,7 @@ async fn a_detached_partition_stays_protected_when_the_entry_follows_a_rename() 
 
 #[tokio::test]
 async fn a_published_table_that_was_excluded_stays_out_when_it_is_renamed() {
-    let fixture = Fixture::new(&format!("{PERSON}; CREATE TABLE note (id int)")).await;
+    let fixture = Fixture::new(&format!("{PERSON}; CREATE TABLE note (id int PRIMARY KEY)")).await;
     let mut consumer = fixture.start(configure([everything()])).await;
     consumer.take(1).await;
     consumer.finish_snapshots().await;
@@ -95,7 +98,7 @@ async fn only_a_person_publishes_a_copy_and_hears_of_its_columns_first() {
     let person = TableConfig::new("public.person").columns(texts(&["name"]));
     let source = fixture.open(configure([person, everything()])).await;
     source.prepare_unattended().await.unwrap();
-    let copy = "CREATE TABLE note (id int); CREATE TABLE person_new (LIKE person, locale text)";
+    let copy = "CREATE TABLE note (id int PRIMARY KEY); CREATE TABLE person_new (LIKE person INCLUDING ALL, locale text)";
     fixture.sql.run(copy).await;
     source.prepare_unattended().await.unwrap();
     assert_eq!(list_published(&fixture).await, "note person");
@@ -112,11 +115,11 @@ async fn the_remedy_for_a_copy_begins_with_its_protection() {
     let person = TableConfig::new("public.person").hide(texts(&["password"]));
     let source = fixture.open(configure([person, everything()])).await;
     source.prepare().await.unwrap();
-    fixture.sql.run("CREATE TABLE note (id int)").await;
+    fixture.sql.run("CREATE TABLE note (id int PRIMARY KEY)").await;
     let report = source.report().await.unwrap();
     assert!(report.uncaptured_tables[0].problem.contains("; run postrider init"));
 
-    fixture.sql.run("CREATE TABLE person_old (LIKE person)").await;
+    fixture.sql.run("CREATE TABLE person_old (LIKE person INCLUDING ALL)").await;
     let report = source.report().await.unwrap();
     let [note, copy] = &report.uncaptured_tables[..] else { panic!("{report:?}") };
     assert!(note.problem.contains("; first protect the tables"), "{note:?}");
@@ -140,6 +143,7 @@ async fn the_work_tables_of_pg_repack_are_never_captured() {
 #[tokio::test]
 async fn a_table_that_gains_a_key_loses_no_delete() {
     let fixture = Fixture::new("CREATE TABLE tag (id int)").await;
+    fixture.publish_inserts("public.tag").await;
     let mut consumer = fixture.start(configure([everything()]).capture_new_tables(false)).await;
     consumer.finish_snapshots().await;
     fixture.sql.run("ALTER TABLE tag ADD PRIMARY KEY (id); INSERT INTO tag VALUES (1), (2)").await;

@@ -13,10 +13,9 @@ async fn a_table_without_a_key_keeps_its_updates_and_gets_advice() {
     // Otherwise the reader would soon publish the table again by itself, which ends the advice.
     let config = configure([TableConfig::new("public.*")]).capture_new_tables(false);
     let plan = plan_tables(&PostgresConfig::new(fixture.database.url()), &config).await.unwrap();
-    assert!(
-        plan.tables[0].notes[0].contains(r#"ALTER TABLE "public"."log" REPLICA IDENTITY FULL"#)
-    );
+    assert!(plan.skipped[0].contains(r#"ALTER TABLE "public"."log" REPLICA IDENTITY FULL"#));
     assert_eq!(fixture.sql.read("SELECT count(*) FROM pg_publication").await, "0");
+    fixture.publish_inserts("public.log").await;
     let mut consumer = fixture.start(config).await;
     assert_eq!(consumer.take(1).await[0]["after"]["n"], 0);
     fixture.sql.run("UPDATE log SET n = 1; DELETE FROM log; INSERT INTO log VALUES (2)").await;

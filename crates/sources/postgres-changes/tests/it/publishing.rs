@@ -69,7 +69,7 @@ async fn hiding_a_column_blocks_no_migration() {
 
 #[tokio::test]
 async fn a_full_identity_is_advised_only_where_updates_work_with_it() {
-    let more = "CREATE TABLE virtual (n int, v int GENERATED ALWAYS AS (n) VIRTUAL);
+    let more = "CREATE TABLE virtual (n int PRIMARY KEY, v int GENERATED ALWAYS AS (n) VIRTUAL);
         CREATE TABLE stored (id int PRIMARY KEY, s int GENERATED ALWAYS AS (id) STORED);
         CREATE PUBLICATION theirs FOR TABLE stored";
     let fixture = Fixture::new(&[PERSON, more].concat()).await;
@@ -184,8 +184,8 @@ async fn init_locks_only_the_tables_that_change() {
     let config = configure([on_server, TableConfig::new("public.*")]);
     let source = fixture.open(config.clone()).await;
     source.prepare().await.unwrap();
-    let many = "DO $$ BEGIN FOR n IN 1..60 LOOP EXECUTE format('CREATE TABLE t%s ()', n); END LOOP;
-        END $$";
+    let many = "DO $$ BEGIN FOR n IN 1..60 LOOP
+        EXECUTE format('CREATE TABLE t%s (id int PRIMARY KEY)', n); END LOOP; END $$";
     fixture.sql.run(many).await;
     let migration = connect(&fixture.database.url()).await;
     migration.run("BEGIN; LOCK person, items").await;
@@ -235,7 +235,7 @@ async fn exclude_wins_over_entries_parents_and_partitioned_tables() {
 
 #[tokio::test]
 async fn a_running_source_takes_up_another_exclude() {
-    let log = "CREATE TABLE log (id int) PARTITION BY LIST (id);
+    let log = "CREATE TABLE log (id int PRIMARY KEY) PARTITION BY LIST (id);
         CREATE TABLE log_1 PARTITION OF log DEFAULT";
     let fixture = create(&[PERSON, ITEMS, log].concat()).await;
     let config = configure([TableConfig::new("public.*")]);
@@ -258,8 +258,8 @@ async fn a_running_source_takes_up_another_exclude() {
 
 #[tokio::test]
 async fn what_a_pattern_cannot_capture_is_named_and_stops_no_other_table() {
-    let tables =
-        "CREATE ROLE app LOGIN; CREATE SCHEMA s AUTHORIZATION app; CREATE TABLE s.theirs ();
+    let tables = "CREATE ROLE app LOGIN; CREATE SCHEMA s AUTHORIZATION app;
+        CREATE TABLE s.theirs (id int PRIMARY KEY);
         DO $$ BEGIN EXECUTE format('GRANT ALL ON DATABASE %I TO app', current_database()); END $$;
         CREATE FOREIGN DATA WRAPPER w; CREATE SERVER far FOREIGN DATA WRAPPER w;
         CREATE FOREIGN TABLE s.far (n int) SERVER far; SET ROLE app;
@@ -331,6 +331,7 @@ async fn a_relay_keeps_the_filter_for_a_detached_partition() {
 async fn a_relay_publishes_new_recreated_and_swapped_tables_and_children() {
     let more = "CREATE TABLE log (id int NOT NULL); CREATE SCHEMA next";
     let fixture = create(&[PERSON, ITEMS, READINGS, more].concat()).await;
+    fixture.publish_inserts("public.log").await;
     let entries = [person(), items(), reading(), TableConfig::new("public.*")];
     let mut consumer = fixture.start(configure(entries)).await;
     assert_eq!(consumer.take_ops(1).await, ["read 1"]);

@@ -64,7 +64,8 @@ async fn small_tables_share_a_mark_and_one_that_is_locked_delays_no_other() {
             n, CASE WHEN n % 4 > 0 THEN 'PRIMARY KEY' END);
         END LOOP; END $$";
     let fixture = Fixture::with(Options::new(Version::V15), sql).await;
-    let mut consumer = fixture.start(configure([all_tables()]).snapshot(SnapshotMode::Never)).await;
+    let config = configure([only_inserts("public.*")]).snapshot(SnapshotMode::Never);
+    let mut consumer = fixture.start(config).await;
     fixture.sql.run(crate::snapshot::GATE).await;
     let blocker = connect(&fixture.database.url()).await;
     blocker.run("BEGIN; LOCK TABLE t2").await;
@@ -114,7 +115,7 @@ async fn a_table_without_a_key_is_read_with_grants_on_columns_with_or_without_ct
     let grants = "GRANT SELECT (id) ON plain TO relay;
         GRANT SELECT (id, ctid) ON placed, parted TO relay";
     let mut consumer =
-        start_with_grants(&fixture, all_tables().columns(texts(&["id"])), grants).await;
+        start_with_grants(&fixture, only_inserts("public.*").columns(texts(&["id"])), grants).await;
     consumer.finish_snapshots().await;
     assert_complete(&consumer, 3, 1_000);
     assert!(!has_rights_advice(&consumer).await);
@@ -126,7 +127,7 @@ async fn a_parents_scan_has_no_row_of_its_children() {
         INSERT INTO parent SELECT g, repeat('x', 200) FROM generate_series(1, 600) AS g;
         INSERT INTO child TABLE ONLY parent";
     let fixture = Fixture::with(Options::new(Version::V15), sql).await;
-    let mut consumer = fixture.start(configure([TableConfig::new("public.parent")])).await;
+    let mut consumer = fixture.start(configure([only_inserts("public.parent")])).await;
     consumer.finish_snapshots().await;
     assert_complete(&consumer, 2, 600);
 }

@@ -32,6 +32,11 @@ pub(crate) fn items() -> TableConfig {
     TableConfig::new("public.items")
 }
 
+/// Returns an entry that needs no replica identity.
+pub(crate) fn only_inserts(name: &str) -> TableConfig {
+    TableConfig::new(name).operations(texts(&["insert", "truncate"]))
+}
+
 pub(crate) fn texts(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
 }
@@ -99,6 +104,11 @@ impl Fixture {
     pub(crate) async fn open(&self, config: ChangesConfig) -> PostgresChanges {
         let store = PostgresStore::open(PostgresConfig::new(self.database.url())).await;
         PostgresChanges::new(store.expect("a store"), config).expect("valid settings")
+    }
+
+    /// Publishes a table without a replica identity, as earlier releases did under any entry.
+    pub(crate) async fn publish_inserts(&self, name: &str) {
+        self.open(configure([only_inserts(name)])).await.prepare().await.expect("prepared");
     }
 
     /// Publishes the tables, and returns a consumer whose slot exists.

@@ -68,7 +68,8 @@ async fn a_row_is_read_again_if_an_unchanged_value_has_no_placeholder() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn a_standby_is_refused_with_the_remedy() {
-    let fixture = Fixture::with(Options::new(Version::V18), "CREATE TABLE notes ()").await;
+    let fixture =
+        Fixture::with(Options::new(Version::V18), "CREATE TABLE notes (id int PRIMARY KEY)").await;
     fixture.open(configure_like_debezium(&["notes"])).await.prepare().await.unwrap();
     let standby = fixture.server.start_standby().unwrap();
     let url = standby.url("postgres", fixture.database.name());

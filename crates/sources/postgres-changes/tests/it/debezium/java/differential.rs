@@ -14,7 +14,7 @@ use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use super::differences::DIFFERENCES;
 use super::fields::{Field, pair_fields};
 use super::{format_record, run_sink, start_java};
-use crate::support::{Fixture, TestConsumer, configure, texts};
+use crate::support::{Fixture, TestConsumer, configure, only_inserts, texts};
 
 const GUIDE: &str = include_str!("../../../../../../../docs/changes/debezium.md");
 /// Its only row is the last change.
@@ -32,7 +32,10 @@ fn list_modes() -> Vec<(ChangesConfig, String)> {
         let entry = |name| TableConfig::new(format!("{name}.*")).topic("shop.{schema}.{table}");
         let named = TableConfig::new("app.named").topic("shop.app.named").key(texts(&["b", "a"]));
         let named = schemas.contains(&"app").then_some(named);
-        let entries = named.into_iter().chain(schemas.iter().map(entry));
+        let keyless = ["app.included", "app.unkeyed"].into_iter().filter(|_| named.is_some());
+        let keyless =
+            Vec::from_iter(keyless.map(|it| only_inserts(it).topic(format!("shop.{it}"))));
+        let entries = named.into_iter().chain(keyless).chain(schemas.iter().map(entry));
         let config = configure(entries).partition_name(PartitionName::Leaf);
         let settings = format!(
             "schema.include.list={}\nskipped.operations=none\nextended.headers.enabled=false
