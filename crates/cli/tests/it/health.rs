@@ -194,8 +194,7 @@ fn a_sink_that_confirms_nothing_shows_everywhere() {
 fn a_relay_of_another_kind_in_the_group_shows_everywhere() {
     let fixture = Fixture::start("postgres-feed", TO_FILE);
     fixture.run("CREATE PUBLICATION postrider_events FOR TABLE events");
-    let sink = format!("{TO_FILE}\nname = 'other'");
-    let other = configure(&fixture.server, "courier", &describe_source("postgres-wal"), &sink);
+    let other = configure(&fixture.server, "courier", &describe_source("postgres-wal"), TO_FILE);
     fixture.check("relays of one group", "NotReady", || {
         let relay = other.start(&["run"]);
         fixture.relay.wait_for_line("worker ended");

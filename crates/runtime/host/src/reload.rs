@@ -20,7 +20,7 @@ use crate::history_format::{
 };
 pub use crate::history_format::{RELOADED, RelaySetup, format_request_reason};
 use crate::plan::Plan;
-use crate::presence::SharedPresence;
+use crate::presence::{Presence, SharedPresence};
 use crate::running::RunningRelay;
 use crate::start::{Observer, RouteOptions};
 use crate::starts;
@@ -164,7 +164,9 @@ impl Reloader {
             recorded = admit(opened, new, &mut presence).await?.before;
             let added = new.sinks.iter().filter(|it| old.find_options(&it.options.name).is_none());
             if let Err(error) = starts::save(opened, &Vec::from_iter(added), id, None).await {
-                let _ = admit(opened, old, &mut presence).await;
+                if admit(opened, old, &mut presence).await.is_ok() {
+                    self.release_former_sinks(&presence);
+                }
                 return Err(error.into());
             }
         }
@@ -176,9 +178,15 @@ impl Reloader {
             plan = tokio::time::timeout(PLAN_TIMEOUT, reading).await.ok().and_then(Result::ok);
         }
         self.handle.replace(sinks).await?;
+        self.release_former_sinks(&presence);
+        Ok(plan)
+    }
+
+    /// Ends the time in which the sinks of two files are known, and the changed ones are held.
+    fn release_former_sinks(&self, presence: &Presence) {
+        let RunningRelay { opened, status, .. } = &self.running;
         opened.store.names.pin(presence.record.sinks.clone(), Some(presence.admitted));
         status.refresh_controls();
-        Ok(plan)
     }
 
     /// Reads the file and builds its sinks, on a thread that may block.

@@ -49,16 +49,16 @@ impl View {
         names
     }
 
-    /// Lists the file's sinks whose records have been given another destination, filter or group.
+    /// Lists the file's sinks that have been given another destination, filter or group, in their
+    /// records or by a reload that has yet to replace them.
     fn list_held(&self, wanted: &Wanted) -> Vec<ConsumerName> {
         // An older version says nothing, because the admission may have changed the records.
         let is_newer = self.admitted.is_some_and(|version| wanted.version >= version);
         let is_held = |sink: &&BoundSink| {
             let recorded = wanted.find(&sink.id).and_then(|record| record.mark.as_ref());
-            let first = self.own.iter().find(|it| it.mark.name == sink.mark.name);
-            is_newer
-                && first == Some(*sink)
-                && recorded.is_some_and(|mark| mark.find_split(&sink.mark).is_some())
+            let newest = self.own.iter().find(|it| it.id == sink.id).map(|it| &it.mark);
+            let mut marks = recorded.filter(|_| is_newer).into_iter().chain(newest);
+            marks.any(|mark| mark.find_split(&sink.mark).is_some())
         };
         self.own.iter().filter(is_held).map(|sink| sink.mark.name.clone()).collect()
     }
