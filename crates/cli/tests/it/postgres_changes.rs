@@ -285,7 +285,7 @@ fn status_the_doctor_and_the_log_warn_of_a_copy_of_a_protected_table() {
     let role = fixture.database.name();
     fixture.run_sql(&format!(
         "CREATE ROLE {role} LOGIN REPLICATION; SELECT postrider.grant_relay('{role}');
-         GRANT SELECT ON orders TO {role}; CREATE TABLE orders_old AS TABLE orders"
+         GRANT SELECT ON orders TO {role}; CREATE TABLE orders_old (LIKE orders INCLUDING ALL)"
     ));
     fixture.configure(&fixture.database.url_as(role, None), &keys);
     let warning = ["may hold protected columns", "secret", "first add the table to `exclude`"];

@@ -208,7 +208,8 @@ async fn operations_and_counts_apply_to_what_the_filter_leaves() {
 #[tokio::test]
 async fn a_renamed_and_retyped_column_keeps_working_in_a_backlog() {
     let fixture = create(&[ITEMS, FULL]).await;
-    let mut consumer = start(&fixture, configure([items().filter("items.n > 0")])).await;
+    let config = configure([items().filter("items.n > 0")]).snapshot_on_schema_change(false);
+    let mut consumer = start(&fixture, config).await;
     consumer.kill();
     for sql in [
         "INSERT INTO items VALUES (1, 1), (2, 0); ALTER TABLE items RENAME n TO m",
@@ -270,7 +271,7 @@ async fn a_row_with_a_former_label_or_a_cut_value_is_read_again() {
         CREATE TABLE items (id int PRIMARY KEY, state state, big text DEFAULT '');";
     let fixture = create(&[tables, FULL]).await;
     let entry = items().filter("state <> 'done' AND big NOT LIKE '%y'").hide(texts(&["big"]));
-    let mut consumer = start(&fixture, configure([entry])).await;
+    let mut consumer = start(&fixture, configure([entry]).snapshot_on_schema_change(false)).await;
     consumer.kill();
     let sql = "INSERT INTO items VALUES (1, 'open'), (2, 'done'), (3, 'lost');
         INSERT INTO items SELECT i, 'lost', repeat('x', 40000000) || chr(116 + i)
