@@ -78,6 +78,12 @@ impl Schedule {
         this.run(&["init"]);
         this.relays = vec![this.start_relay(), this.start_relay()];
         this.append();
+        // A partition counts no event as pending before its first checkpoint.
+        eventually("every partition with events has a checkpoint", || {
+            let rows = this.run(&["consumers", "list"]).remove(0)["consumers"].take();
+            let counts = rows.as_array()?.iter().filter_map(|row| row["published"].as_u64());
+            (counts.sum::<u64>() >= this.events).then_some(())
+        });
         this.settle();
         this
     }
@@ -304,8 +310,7 @@ impl Schedule {
             self.sinks.clone().iter().for_each(|sink| self.forbid(&sink.path, &poison));
         }
         self.receiver.refuse_bodies_with(None);
-        let mut args = vec!["dead-letters", verb, "--state", "parked"];
-        args.extend((verb == "drop").then_some("--yes"));
+        let args = ["dead-letters", verb, "--state", "parked", "--yes"];
         self.interrupt(&args);
         self.run(&args);
         self.settle();
