@@ -26,9 +26,8 @@ fn a_plain_init_approves_nothing_and_a_named_table_arrives_whole() {
     sql("ALTER TABLE person DROP fax, ADD email text");
     // The log can't tell the fax from an email, so even the earlier row must wait.
     home.postrider(&["run", "--once", "--timeout", "3s"]).expect(5);
-    sql(
-        "INSERT INTO person VALUES (2, 'new-mail'); CREATE TABLE backup (password text PRIMARY KEY)",
-    );
+    sql("INSERT INTO person VALUES (2, 'new-mail')");
+    sql("CREATE TABLE backup (password text PRIMARY KEY)");
     let preview = home.postrider(&["init", "--tables"]).expect(0).out;
     for part in ["--approve public.person", "[\"email\"]", "public.backup", "[\"password\"]"] {
         assert!(preview.contains(part), "{part}: {preview}");

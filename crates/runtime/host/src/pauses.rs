@@ -4,7 +4,8 @@ use postrider_core::{ActiveControl, ConsumerName, Control, Key, Notice, Partitio
 
 use crate::reason::quote_word;
 
-/// Describes an active pause, and how to end it. `selection` is [`Config::format_selection`].
+/// Describes an active pause, and how to end it. `selection` is
+/// [`Config::format_selection`](crate::config::Config::format_selection).
 pub fn describe_pause(active: &ActiveControl, selection: &str) -> Option<Notice> {
     let control = &active.control;
     let (sink, partition, key) = split_pause(control)?;

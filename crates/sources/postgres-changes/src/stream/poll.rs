@@ -17,10 +17,10 @@
 //! The log has no row changes for a migration that rewrites a table or redefines a type. So the
 //! stream polls the catalog, and compares each table's columns, types and data files with the
 //! description stored at the checkpoint. If the stream finds such a migration, it takes a snapshot,
-//! or `postrider status` advises one. New files can mean that a migration has rewritten the values, or only that
-//! `VACUUM FULL` has run. `VACUUM FULL` keeps each row's `xmin`, the id of the transaction that
-//! wrote the row. So if a row in the table's first 64 disk blocks has an `xmin` from before the
-//! files changed, the stream concludes that no value has changed.
+//! or `postrider status` advises one. New files can mean that a migration has rewritten the values,
+//! or only that `VACUUM FULL` has run. `VACUUM FULL` keeps each row's `xmin`, the id of the
+//! transaction that wrote the row. So if a row in the table's first 64 disk blocks has an `xmin`
+//! from before the files changed, the stream concludes that no value has changed.
 
 mod decision;
 mod filters;

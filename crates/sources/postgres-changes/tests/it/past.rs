@@ -98,7 +98,8 @@ async fn only_a_person_publishes_a_copy_and_hears_of_its_columns_first() {
     let person = TableConfig::new("public.person").columns(texts(&["name"]));
     let source = fixture.open(configure([person, everything()])).await;
     source.prepare_unattended().await.unwrap();
-    let copy = "CREATE TABLE note (id int PRIMARY KEY); CREATE TABLE person_new (LIKE person INCLUDING ALL, locale text)";
+    let copy = "CREATE TABLE note (id int PRIMARY KEY);
+        CREATE TABLE person_new (LIKE person INCLUDING ALL, locale text)";
     fixture.sql.run(copy).await;
     source.prepare_unattended().await.unwrap();
     assert_eq!(list_published(&fixture).await, "note person");
