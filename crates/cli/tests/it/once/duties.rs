@@ -169,6 +169,8 @@ fn a_run_captures_a_new_table_or_says_that_it_may_not() {
     assert_eq!(list_numbers(&site.receiver), [1]);
 
     ask(&server, "CREATE TABLE copy AS SELECT '#9#' AS n; INSERT INTO note VALUES ('#2#')");
+    site.home.postrider(&["run", "--once"]).expect(7).expect_stderr(&["public.copy", "identity"]);
+    ask(&server, "ALTER TABLE copy ADD PRIMARY KEY (n)");
     site.home.postrider(&["run", "--once"]).expect(7).expect_stderr(&["public.copy", "held back"]);
     assert_eq!(list_numbers(&site.receiver), [1, 2]);
     assert!(site.home.postrider(&["init", "--tables"]).out.contains("is held back"));

@@ -99,7 +99,7 @@ pub(crate) async fn check_done(shared: &SharedState) -> Result<DutyTurn> {
     }
     let mut selection = context.select(Scope::Incomplete).await?;
     selection.matched.retain(MatchedTable::needs_publishing);
-    selection.refused.clear();
+    selection.refused.retain(|table| table.lacks_identity);
     for table in selection.matched.iter().filter(|table| is_current && table.chosen.can_publish) {
         if held_back::find_reason(shared, table, &rules).await?.is_none() {
             let name = table.info.name();

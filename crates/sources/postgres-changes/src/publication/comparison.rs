@@ -15,6 +15,7 @@ use crate::publication::selection::{
 };
 use crate::publication::{PublicationInfo, held_back, read_publications};
 use crate::shared::{RuleContext, SharedState};
+use crate::table::row_key::has_old_rows;
 use crate::{codes, filter};
 
 /// Which tables `RuleContext::select` compares with the `[[source.table]]` rules.
@@ -129,6 +130,9 @@ impl RuleContext<'_> {
             let name = info.name();
             let is_exact = chosen.is_exact;
             let kind = UncapturedKind::of(&info);
+            let lacks_identity = kind == UncapturedKind::Unpublished
+                && !info.has_identity
+                && has_old_rows(&chosen.rule);
             let mut member = match withheld.get(&info.id) {
                 Some(column) => Err(describe_withheld(column)),
                 None => self.choose_member(info, chosen, selection, &partitions),
@@ -145,7 +149,8 @@ impl RuleContext<'_> {
             match member {
                 Ok(matched) => selection.matched.push(matched),
                 Err(problem) => {
-                    selection.refused.push(UncapturedTable::unfit(&name, kind, is_exact, problem));
+                    let unfit = UncapturedTable::unfit(&name, kind, is_exact, problem);
+                    selection.refused.push(UncapturedTable { lacks_identity, ..unfit });
                 }
             }
         }

@@ -84,11 +84,14 @@ pub struct UncapturedTable {
     /// Whether a `[[source.table]]` rule has exactly this name. If so, `init` fails, unless the
     /// table only needs to be published.
     pub(crate) is_exact: bool,
+    /// Whether the table is unpublished, and could not send the updates or deletes that are wanted.
+    pub(crate) lacks_identity: bool,
 }
 
 impl UncapturedTable {
     fn new(name: &str, kind: UncapturedKind, is_exact: bool, problem: Notice) -> Self {
-        Self { table: name.to_owned(), kind, problem, is_required: false, is_exact }
+        let table = name.to_owned();
+        Self { table, kind, problem, is_required: false, is_exact, lacks_identity: false }
     }
 
     pub(crate) fn unfit(name: &str, kind: UncapturedKind, is_exact: bool, problem: Notice) -> Self {
