@@ -65,7 +65,7 @@ pub(super) fn decide_listing(
     ListingChange::Redefined(if state.metadata.is_some() {
         // The comparison of the metadata, later in the poll, knows more and decides instead.
         Remedy::None
-    } else if config.follows_schema(true) {
+    } else if config.follows_schema(has_other_partitions) {
         Remedy::Snapshot
     } else if has_other_partitions {
         Remedy::Warning
