@@ -154,7 +154,7 @@ async fn the_script_runs_again_beside_an_open_append_whatever_the_session(versio
     let script = schema_sql(&MySqlConfig::new(database.url()).partitions(1));
     let script = format!("SET NAMES utf8 COLLATE utf8_unicode_ci, autocommit = 0; {script}");
     connect(&database.url()).await.query_drop(&script).await.unwrap();
-    assert_eq!(database.sql("SELECT version FROM postrider_state").unwrap(), "4");
+    assert_eq!(database.sql("SELECT version FROM postrider_state").unwrap(), "5");
     let fixture = Fixture::open(database).await;
     assert!(fixture.store.repairs().is_empty());
     let mut open = fixture.begin().await;

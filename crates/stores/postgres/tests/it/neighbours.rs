@@ -92,11 +92,17 @@ async fn an_upgrade_takes_nothing_from_a_role_with_default_privileges(version: V
     let owner = fixture.connect().await;
     run(&owner, &format!("SELECT grant_writer('{name}'); {}", give_by_default(name))).await;
     run(&owner, &format!("GRANT SELECT ON checkpoint TO {name}")).await;
-    let before = query_column(&owner, &list_open_objects(name)).await;
+    let mut expected = query_column(&owner, &list_open_objects(name)).await;
+    run(&owner, "DROP TABLE relay_record").await;
     run(&owner, "UPDATE migration SET version = 21; UPDATE compatibility SET version = 21").await;
     let config = PostgresConfig::new(fixture.database.url()).schema("public");
     PostgresStore::open(config).await.expect("upgraded");
-    assert_eq!(query_column(&owner, &list_open_objects(name)).await, before);
+    // The role may only read the new table, as a dump must.
+    expected.push("relay_record".to_owned());
+    expected.sort();
+    assert_eq!(query_column(&owner, &list_open_objects(name)).await, expected);
+    let can_write = format!("SELECT has_table_privilege('{name}', 'relay_record', 'UPDATE')");
+    assert!(!query_value::<bool>(&owner, &can_write).await);
 }
 
 /// The empty tables that serve as locks are never changed.
