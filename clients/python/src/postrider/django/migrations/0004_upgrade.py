@@ -6,7 +6,7 @@ from django.db import migrations
 
 from . import _steps
 
-CURRENT = {"postgresql": 24, "mysql": 4, "sqlite": 6}
+CURRENT = {"postgresql": 24, "mysql": 5, "sqlite": 7}
 
 
 def upgrade(_apps: object, editor: Any) -> None:
