@@ -243,7 +243,7 @@ pub(crate) struct InitArgs {
     /// For postgres-changes: show the tables, the SQL and the first snapshot's size; change nothing
     #[arg(long, conflicts_with_all = ["sql", "remove"])]
     pub(crate) tables: bool,
-    /// For postgres-changes: approve these tables and their new columns, and no others
+    /// For postgres-changes: let these tables and their new columns be sent; * matches any text
     #[arg(long, value_name = "TABLE", num_args = 1.., value_delimiter = ',')]
     #[arg(conflicts_with_all = ["sql", "tables", "remove"])]
     pub(crate) approve: Vec<String>,

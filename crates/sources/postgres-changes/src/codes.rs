@@ -21,9 +21,8 @@ postrider_core::codes! {
                 last init or reload stored"
             or "run postrider init and postrider reload with the right file";
         Advice Problem TABLES_UNAPPROVED "tables.unapproved"
-            "in strict mode, the sink waits at a column that nobody has approved"
-            or "if the column is private, hide it and run postrider reload; then run postrider \
-                init --approve TABLE";
+            "the file protects data, so a column that nobody has approved is not sent"
+            or "if the column is private, hide it; otherwise run postrider init --approve TABLE";
         Advice Warning TABLES_IDLE "tables.idle" "the entry or name applies to nothing"
             or "check its spelling and its place in the file, or remove it";
         Advice Problem TABLES_UNPUBLISHED "tables.unpublished" "the table's changes are not sent"

@@ -110,15 +110,12 @@ pub struct ChangesConfig {
     #[setting(shape = Texts)]
     pub exclude: Vec<String>,
     /// Whether a running relay publishes a new table that matches an entry, where its role may do
-    /// so. Otherwise such a table needs `init`.
+    /// so and the file protects nothing. Otherwise such a table needs `init`.
     #[setting(default = "true")]
     pub capture_new_tables: bool,
-    /// Sends only the tables and columns that `postrider init` has approved. A new table is not
-    /// published until then, and at a new column the sink waits.
+    /// Sends only the tables and columns that a person has approved, even if nothing is hidden,
+    /// hashed, filtered or excluded. Any of those has the same effect.
     pub strict: bool,
-    /// With `strict`: only `postrider init --approve TABLE` approves a table or its new columns, so
-    /// a plain `init` in a deployment pipeline approves nothing.
-    pub approve_by_name: bool,
     /// Which set of rules chooses the tables, topics and keys. With 1, an inherited child needs
     /// its own entry, topics have the names as they are, and a unique index gives no key. With 3,
     /// keys have Debezium's column defaults and escapes. By default a source keeps the edition that

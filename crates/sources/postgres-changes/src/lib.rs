@@ -38,7 +38,7 @@
 //! |---|---|
 //! | which tables are captured | `publication/selection.rs` |
 //! | which columns are hidden or hashed, also after a rename | `table/build.rs` |
-//! | which values strict mode lets out | `rules/approval.rs` |
+//! | which values a source with private data lets out | `rules/approval.rs` |
 //! | which rows a filter lets out | `stream/changes/filtered.rs` |
 //! | what a migration or a new entry causes | `stream/poll.rs` |
 //! | why a snapshot's row never overwrites a newer change | `stream/snapshots.rs` |

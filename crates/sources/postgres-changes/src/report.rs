@@ -16,7 +16,8 @@ use crate::publication::blocked::{self, BlockedTable};
 use crate::publication::comparison::Scope;
 use crate::publication::matched::{MatchedTable, describe_guess};
 use crate::publication::selection::{UncapturedKind, UncapturedTable};
-use crate::rules::approval::{self, Approval};
+use crate::rules::approval;
+use crate::rules::approval::opening::NamedTables;
 use crate::session::checkpoints;
 use crate::session::slot::{Gap, can_resume, can_take_snapshot};
 use crate::session::state::{TableSchema, TableState};
@@ -161,7 +162,7 @@ async fn list_uncaptured(
 ) -> Result<Vec<UncapturedTable>> {
     let rules = shared.rules();
     let mut all = match shared.with_rules(&rules).select(Scope::Incomplete).await {
-        Ok(selection) => selection.list_uncaptured(shared, &rules).await?,
+        Ok(selection) => selection.list_uncaptured(shared, &rules),
         // For example, a publication belongs to somebody else. The advice reports that, and the
         // report on the slots is still needed.
         Err(error) if error.kind() == ErrorKind::Permanent => Vec::new(),
@@ -349,17 +350,20 @@ async fn advise_on_tables(
     publication::check(shared).await?;
     let rules = shared.rules();
     let selection = shared.with_rules(&rules).select(Scope::All).await?;
-    for table in selection.list_uncaptured(shared, &rules).await? {
+    for table in selection.list_uncaptured(shared, &rules) {
         let is_lasting = table.problem.code == Some(codes::TABLES_SKIPPED);
         if is_lasting { &mut advice.weaker } else { &mut advice.attention }.push(table.problem);
     }
+    // A source whose approvals have yet to start gets them for all that it publishes.
+    let has_approvals = shared.needs_approval(&rules)
+        && (shared.config.strict || NamedTables::read(&shared.with_rules(&rules)).await?.is_some());
     for matched in selection.matched {
         let info = &matched.info;
         let prefix = format!("table {:?}: ", info.name());
-        if shared.is_strict() && info.publication.is_some() {
-            let new = Approval::new(&matched).list_new(&matched.chosen.history.approvals);
-            let refusal = (!new.is_empty()).then(|| approval::refuse(&info.name(), &new));
-            advice.attention.extend(refusal.map(|error| error.to_notice()));
+        let waiting = matched.approve_all().list_new(&matched.list_approved());
+        if has_approvals && info.publication.is_some() && !waiting.is_empty() {
+            let notice = approval::describe_waiting(&info.name(), &waiting);
+            advice.attention.push(notice.prefixed(&prefix));
         }
         advice.weaker.extend(rights::advise(info, &matched.chosen.rule, &matched.key));
         for note in describe_guesses(&matched, sinks).into_iter().chain(matched.notes) {

@@ -76,6 +76,13 @@ pub(crate) struct RuleContext<'a> {
     pub(crate) exclude: Arc<[String]>,
 }
 
+impl RuleContext<'_> {
+    /// Returns whether these rules send only what a person has approved.
+    pub(crate) fn protects(&self) -> bool {
+        self.config.protects(self.rules, &self.exclude)
+    }
+}
+
 /// How the `[[source.table]]` rules in force compare with those that the last `init` or `reload`
 /// stored. Its lock is taken before that of `rules`.
 #[derive(Default)]

@@ -163,8 +163,8 @@ impl PostgresChanges {
     /// the tables that change, a few at a time. The role must own them and needs CREATE on the
     /// database. Writers don't wait for it.
     ///
-    /// It also approves every table and column that the rules match, as `postrider init` does,
-    /// unless `approve_by_name` is set.
+    /// If the rules protect anything, it approves what `postrider init` does: at first all that they
+    /// describe, and later only the tables and columns that they newly name.
     ///
     /// # Errors
     /// `Permanent` with the remedy if the settings don't fit the tables; `Transient` when the
@@ -173,8 +173,8 @@ impl PostgresChanges {
         self.approve_tables(&[])
     }
 
-    /// Does what [`prepare`](Self::prepare) does. If any `tables` are given, it approves those and
-    /// no others, as `postrider init --approve` does.
+    /// Does what [`prepare`](Self::prepare) does. It also approves all that the rules would send of
+    /// `tables`, as `postrider init --approve` does. In a name, `*` stands for any characters.
     ///
     /// # Errors
     /// As for [`prepare`](Self::prepare), and `Permanent` for a table that no rule captures.
@@ -192,8 +192,8 @@ impl PostgresChanges {
         Box::pin(init::run(&self.shared, Actor::Person { tables, report }))
     }
 
-    /// Does what [`prepare`](Self::prepare) does, but leaves out the tables and columns that need a
-    /// person's approval, such as new ones with `strict`. Call it at each start.
+    /// Does what [`prepare`](Self::prepare) does, but changes nothing once rules are stored that
+    /// protect anything. Call it at each start.
     ///
     /// # Errors
     /// As for [`prepare`](Self::prepare).

@@ -25,9 +25,9 @@ pub trait Tables: Send + Sync {
     /// rows under its own rules.
     async fn store(&self, section: &Section) -> Result<()>;
 
-    /// Approves the tables and columns that a relay does not capture until a person runs `init`,
-    /// and adds them to the publication. If any `tables` are given, it approves only those. Before
-    /// that, it calls `report` with each table and its columns.
+    /// Approves the tables and columns that the file newly names, and those that match the
+    /// patterns in `tables`, and adds them to the publication. Before that, it calls `report` with
+    /// each table and its columns.
     async fn approve(&self, _tables: &[String], _report: &(dyn Fn(String) + Sync)) -> Result<()> {
         Ok(())
     }

@@ -262,6 +262,10 @@ impl Deployment {
             Step::LoseSlot(function) => self.lose_slot(function).await?,
             Step::ChangeSchema(change) => {
                 self.run_sql(&format!("CALL fault.change_schema('{change}')")).await?;
+                // An entry has a filter, so a new column needs an approval.
+                if change == "add_column" {
+                    self.run_command("init", &["--approve", "public.reshaped"])?;
+                }
             }
             Step::Truncate => {
                 self.run_sql(&format!("CALL fault.truncate({choice})")).await?;

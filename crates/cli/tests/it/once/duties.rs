@@ -162,18 +162,21 @@ fn runs_deliver_the_same_as_a_steady_relay_on_cosmos() {
 #[test]
 #[ignore = "needs: postgres"]
 fn a_run_captures_a_new_table_or_says_that_it_may_not() {
-    let protected = "[[source.table]]\nname = 'public.numbers'\nhide = ['n']";
-    let (server, site) = start("postgres-changes", &format!("{protected}\n{ALL_TABLES}"));
+    let (server, site) = start("postgres-changes", ALL_TABLES);
     ask(&server, "CREATE TABLE note (body text PRIMARY KEY); INSERT INTO note VALUES ('#1#')");
     site.home.postrider(&["run", "--once"]).expect(0);
     assert_eq!(list_numbers(&site.receiver), [1]);
 
     ask(&server, "CREATE TABLE copy AS SELECT '#9#' AS n; INSERT INTO note VALUES ('#2#')");
     site.home.postrider(&["run", "--once"]).expect(7).expect_stderr(&["public.copy", "identity"]);
+    let file = site.home.read_lines("postrider.toml");
+    site.home
+        .write("postrider.toml", file.replace("[source]", "[source]\nexclude = ['public.x*']"));
+    site.home.postrider(&["init"]).expect(0);
     ask(&server, "ALTER TABLE copy ADD PRIMARY KEY (n)");
     site.home.postrider(&["run", "--once"]).expect(7).expect_stderr(&["public.copy", "held back"]);
     assert_eq!(list_numbers(&site.receiver), [1, 2]);
-    assert!(site.home.postrider(&["init", "--tables"]).out.contains("is held back"));
+    assert!(site.home.postrider(&["init", "--tables"]).out.contains("--approve public.copy"));
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! Reads and stores what is known of a published table beyond its name: its parents, how `init`
-//! published it, its former names, and the columns that a person approved for `strict`.
+//! published it, its former names, and the columns that a person has approved.
 //!
 //! A table has up to one row of each kind in `change_setup`:
 //!
@@ -8,8 +8,8 @@
 //! | `parents` | the names of the tables that it inherits from, or once did |
 //! | `member` | how `init` has published it ([`MemberRecord`]) |
 //! | `past` | the names under which it and its columns were protected ([`Past`]) |
-//! | `approved` | its approvals for `strict` ([`Approvals`]) |
-//! | `refused` | the unapproved columns at which a sink has waited ([`RefusedColumns`]) |
+//! | `approved` | its approvals ([`Approvals`]) |
+//! | `refused` | the unapproved columns that a sink has left out ([`RefusedColumns`]) |
 //!
 //! Each row also has the table's name, and its database (`place`), to find it after a restore.
 //!
@@ -46,7 +46,7 @@ const CAN_READ: &str = "SELECT EXISTS (SELECT FROM pg_class AS c
 const ANCESTORS: &str = "WITH RECURSIVE up (id, parent) AS (
         SELECT inhrelid, inhparent FROM pg_inherits WHERE inhrelid IN (SELECT unnest($1::oid[]))
         UNION SELECT up.id, h.inhparent FROM up JOIN pg_inherits AS h ON h.inhrelid = up.parent)
-    SELECT up.id, k.oid, n.nspname || '.' || k.relname, k.relkind = 'p'
+    SELECT up.id, k.oid, n.nspname || '.' || k.relname, k.relkind = 'p', NOT k.relispartition
     FROM up JOIN pg_class AS k ON k.oid = up.parent
     JOIN pg_namespace AS n ON n.oid = k.relnamespace";
 
@@ -122,8 +122,10 @@ pub(crate) struct TableHistory {
     pub(crate) has_new_parent: bool,
     pub(crate) member: Option<MemberRecord>,
     pub(crate) past: Past,
-    /// The columns that a person has approved in this database, for the setting `strict`.
+    /// The columns that a person has approved.
     pub(crate) approvals: Approvals,
+    /// For a partition, the `oid` and the approvals of the partitioned table at the top.
+    pub(crate) root: Option<(u32, Approvals)>,
 }
 
 /// How `init` has published a table.
@@ -139,8 +141,7 @@ pub(crate) struct MemberRecord {
     pub(crate) filter: Option<String>,
 }
 
-/// The columns of a table that have stopped a sink, because `strict` is set and no person had
-/// approved them with `init`.
+/// The columns of a table that a sink has left out, because nobody had approved them.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct RefusedColumns {
     pub(crate) columns: BTreeSet<Column>,
@@ -155,6 +156,11 @@ struct Record {
 }
 
 impl TableHistory {
+    /// Returns the approvals that a person has made for the table, or for its partitioned table.
+    pub(crate) fn find_approvals(&self) -> &Approvals {
+        self.root.as_ref().map_or(&self.approvals, |(_, approvals)| approvals)
+    }
+
     /// Returns `membership`, which identifies the catalog rows that publish the table, as it was
     /// before `init` replaced the table's row in `pg_publication_rel` by an equivalent row.
     pub(crate) fn find_former_membership(&self, membership: &str) -> Option<String> {
@@ -240,6 +246,14 @@ pub(crate) async fn read(
     let mut all: HashMap<_, _> = ids.iter().map(|id| (*id, TableHistory::default())).collect();
     let params: [Param<'_>; 1] = [(&ids, Type::OID_ARRAY)];
     let ancestors = connections.query("list the tables' parents", ANCESTORS, &params).await?;
+    let mut roots = HashMap::<u32, u32>::new();
+    for row in &ancestors {
+        if row.cell(3)? && row.cell(4)? {
+            roots.insert(row.cell(0)?, row.cell(1)?);
+        }
+    }
+    let with_roots = Vec::from_iter(ids.iter().chain(roots.values()).copied());
+    let params: [Param<'_>; 1] = [(&with_roots, Type::OID_ARRAY)];
     if let Some(sql) = names.map(|names| names.fill(RECORDS)) {
         for row in connections.query("read the tables' history", &sql, &params).await? {
             let history = all.entry(row.cell(1)?).or_default();
@@ -249,19 +263,27 @@ pub(crate) async fn read(
             match (row.cell(2)?, restored) {
                 ("past", None) => history.past = parse_row(&row)?,
                 ("past", Some(columns)) => history.past = parse_row::<Past>(&row)?.carry(&columns),
-                ("approved", None) => history.approvals.all = parse_row::<Approvals>(&row)?.all,
+                ("approved", None) => {
+                    history.approvals.all = parse_row::<Approvals>(&row)?.all;
+                    history.approvals.is_restored = false;
+                }
+                ("approved", Some(columns)) => {
+                    history.approvals = parse_row::<Approvals>(&row)?.carry(&columns);
+                }
                 ("refused", None) => {
                     history.approvals.refused = parse_row::<RefusedColumns>(&row)?.columns
                 }
-                // A restore may have changed any column, so a person has to approve the table
-                // again.
-                ("approved" | "refused", Some(_)) => {}
+                ("refused", Some(_)) => {}
                 _ => match parse_row(&row)? {
                     Record { parents: Some(parents), .. } => history.parents.extend(parents),
                     Record { member, .. } => history.member = Some(member),
                 },
             }
         }
+    }
+    for (id, root) in roots {
+        let approvals = all.get(&root).map(|it| it.approvals.clone()).unwrap_or_default();
+        all.entry(id).or_default().root = Some((root, approvals));
     }
     for row in ancestors {
         let history = all.entry(row.cell(0)?).or_default();

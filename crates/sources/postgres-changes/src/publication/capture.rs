@@ -101,12 +101,12 @@ pub(crate) async fn check_done(shared: &SharedState) -> Result<DutyTurn> {
     selection.matched.retain(MatchedTable::needs_publishing);
     selection.refused.retain(|table| table.lacks_identity);
     for table in selection.matched.iter().filter(|table| is_current && table.chosen.can_publish) {
-        if held_back::find_reason(shared, table, &rules).await?.is_none() {
+        if held_back::find_reason(shared, table, &rules).is_none() {
             let name = table.info.name();
             return Err(Error::transient(format!("table {name:?} is too new, or is locked")));
         }
     }
-    match selection.list_uncaptured(shared, &rules).await?.pop() {
+    match selection.list_uncaptured(shared, &rules).pop() {
         Some(table) => Err(table.problem.to_error(ErrorKind::Permanent)),
         None => Ok(DutyTurn::Done),
     }
@@ -135,17 +135,13 @@ impl TableWatch<'_> {
         }
         let context = shared.with_rules(&rules);
         let mut selection = context.select(Scope::Incomplete).await?;
-        self.keep_publishable(&mut selection.matched, &rules).await?;
+        self.keep_publishable(&mut selection.matched, &rules);
         self.publish(&context, &selection).await
     }
 
     /// Keeps in `matched` the tables that the relay may publish now, and warns about those that
     /// only a person can publish.
-    async fn keep_publishable(
-        &mut self,
-        matched: &mut Vec<MatchedTable>,
-        rules: &TableConfigs,
-    ) -> Result<()> {
+    fn keep_publishable(&mut self, matched: &mut Vec<MatchedTable>, rules: &TableConfigs) {
         let first_seen_at = std::mem::take(&mut self.first_seen_at);
         for table in std::mem::take(matched) {
             // A published table that has got a key does not wait like a new table, because the log
@@ -156,8 +152,7 @@ impl TableWatch<'_> {
             }
             // A protection is checked first, because the remedy for a missing right is `init`,
             // which would publish the protected data.
-            let reason = held_back::find_reason(self.shared, &table, rules).await?;
-            match reason {
+            match held_back::find_reason(self.shared, &table, rules) {
                 Some(reason) => self.log_held_back(&table.info.name(), &reason),
                 None if table.chosen.can_publish => matched.push(table),
                 None => self.log_refused(
@@ -166,7 +161,6 @@ impl TableWatch<'_> {
                 ),
             }
         }
-        Ok(())
     }
 
     /// Publishes each table in a transaction of its own. A locked table waits for the next poll.

@@ -45,35 +45,22 @@ pub(crate) struct Selection {
 impl Selection {
     /// Returns every table that a `[[source.table]]` rule asks for and that is not captured as
     /// configured.
-    pub(crate) async fn list_uncaptured(
+    pub(crate) fn list_uncaptured(
         &self,
         shared: &SharedState,
         rules: &TableConfigs,
-    ) -> Result<Vec<UncapturedTable>> {
-        let mut unpublished = Vec::new();
-        for table in &self.matched {
-            if table.present != Some(table.wanted.publication) {
-                unpublished.push((table, held_back::find_reason(shared, table, rules).await?));
-            }
-        }
-        // An `init` for one table also publishes those that are held back.
-        let is_any_held_back = unpublished.iter().any(|(_, reason)| reason.is_some());
-        let first = if is_any_held_back {
-            "first protect the tables that are held back, then "
-        } else {
-            ""
-        };
+    ) -> Vec<UncapturedTable> {
         let mut all = self.refused.clone();
-        for (table, reason) in unpublished {
-            let problem = match reason {
+        for table in self.matched.iter().filter(|it| it.present != Some(it.wanted.publication)) {
+            let problem = match held_back::find_reason(shared, table, rules) {
                 Some(reason) => Notice::new(None, format!("{}: {reason}", held_back::PROBLEM))
                     .with_remedy(held_back::format_remedy(&table.info.name())),
                 None => Notice::new(None, "is not published as configured, so changes are missed")
-                    .with_remedy(format!("{first}run postrider init as the table's owner")),
+                    .with_remedy("run postrider init as the table's owner"),
             };
             all.push(UncapturedTable::unpublished(&table.info, table.chosen.is_exact, problem));
         }
-        Ok(all)
+        all
     }
 
     pub(super) fn list_present(&self, id: u32) -> &[PresentMember] {

@@ -1,22 +1,23 @@
-//! Decides which new tables only a person may publish.
+//! Decides what an `init` approves, and which new tables only a person may publish.
 //!
-//! With the setting `strict`, every new table is held back. Otherwise a table is held back if the
-//! names of its columns suggest that it is a copy of protected data.
+//! Invariant: apart from a source's first `init`, a table or column is approved only if the file
+//! names it for the first time, or the command names its table.
+
+use std::collections::BTreeSet;
 
 use postrider_core::Result;
-use postrider_postgres_session::{Param, ReadCell};
-use tokio_postgres::types::Type;
 
-use crate::config::{TableConfig, TableConfigs};
+use crate::config::TableConfigs;
 use crate::publication::matched::MatchedTable;
-use crate::publication::member::is_sent;
-use crate::rules::approval;
+use crate::rules::approval::opening::NamedTables;
+use crate::rules::approval::{self, Approval};
+use crate::rules::stored_rules;
 use crate::shared::{RuleContext, SharedState};
 
 /// What messages say after naming a table that is held back.
 pub(crate) const PROBLEM: &str = "is held back, because it may hold protected columns or rows";
 
-/// Says what to do about a table that is held back. `init` alone would publish all of its data, so
+/// Says what to do about a table that is held back. An approval would publish all of its data, so
 /// no message about such a table may advise only that.
 pub(crate) fn format_remedy(table: &str) -> String {
     format!(
@@ -27,73 +28,64 @@ pub(crate) fn format_remedy(table: &str) -> String {
     )
 }
 
-/// Lists the tables in the publications `$2` whose column names all occur in table `$1`.
-const LOOKALIKES: &str = "WITH own AS MATERIALIZED (SELECT ARRAY(SELECT attname FROM pg_attribute
-        WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped ORDER BY 1) AS names)
-    SELECT n.nspname || '.' || c.relname FROM own, pg_publication AS p
-    JOIN pg_publication_rel AS r ON r.prpubid = p.oid JOIN pg_class AS c ON c.oid = r.prrelid
-    JOIN pg_namespace AS n ON n.oid = c.relnamespace
-    WHERE p.pubname = ANY ($2) AND own.names @> ARRAY(SELECT attname FROM pg_attribute
-        WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped ORDER BY 1)";
-
-/// Returns why only a person's `init` may publish a table. A backup or the next version of a
-/// protected table has the same data, but may match only a wildcard `[[source.table]]` rule that
-/// protects nothing.
-pub(crate) async fn find_reason(
+/// Returns why only a person's approval may publish a table.
+pub(crate) fn find_reason(
     shared: &SharedState,
     table: &MatchedTable,
     rules: &TableConfigs,
-) -> Result<Option<String>> {
-    if shared.is_strict() && table.chosen.history.approvals.is_empty() {
-        return Ok(Some("strict mode has no approval for it".to_owned()));
-    }
-    find_likeness(&shared.with_rules(rules), table).await
-}
-
-/// Returns why a new table looks like a copy of protected data.
-pub(super) async fn find_likeness(
-    &RuleContext { connections, config, rules, .. }: &RuleContext<'_>,
-    table: &MatchedTable,
-) -> Result<Option<String>> {
-    let MatchedTable { info, chosen, .. } = table;
-    if chosen.is_exact || !chosen.rule.is_pattern() || info.publication.is_some() {
-        return Ok(None);
-    }
-    if let Some(name) = find_unprotected(table, rules) {
-        return Ok(Some(format!("column {name:?} would be sent, but another entry protects it")));
-    }
-    if !rules.0.iter().any(|other| is_stricter(other, table)) {
-        return Ok(None);
-    }
-    let publications = config.list_publications();
-    let params: [Param<'_>; 2] = [(&info.id, Type::OID), (&&publications[..], Type::TEXT_ARRAY)];
-    for row in connections.query("compare tables", LOOKALIKES, &params).await? {
-        let name: &str = row.cell(0)?;
-        if rules.find(&[name]).is_some_and(|other| is_stricter(other, table)) {
-            return Ok(Some(format!("it has the columns of {name:?}, whose entry sends less")));
-        }
-    }
-    Ok(None)
-}
-
-/// Returns a column that would be sent in plain, although some `[[source.table]]` rule lists that
-/// column name in `hide` or `hash`.
-fn find_unprotected<'a>(table: &MatchedTable, rules: &'a TableConfigs) -> Option<&'a String> {
-    let MatchedTable { info, chosen, .. } = table;
-    let mut protected = rules.0.iter().flat_map(|rule| rule.hide.iter().chain(&rule.hash));
-    protected.find(|name| {
-        info.find_column(name).is_some()
-            && is_sent(info, &chosen.rule, name)
-            && !chosen.rule.hash.contains(name)
+) -> Option<String> {
+    (shared.needs_approval(rules) && !table.is_approved()).then(|| {
+        let columns = table.approve_all().list_new(&BTreeSet::new());
+        format!("nobody has approved its columns {columns:?}")
     })
 }
 
-/// Returns whether `other` would send less of the table than its own `[[source.table]]` rule does.
-fn is_stricter(other: &TableConfig, table: &MatchedTable) -> bool {
-    let MatchedTable { info, chosen, .. } = table;
-    let own = &chosen.rule;
-    let mut names = info.columns.iter().map(|column| &column.name);
-    // A child has the filters of its parents already.
-    other.filter.is_some() && other.filter != own.filter && chosen.history.parents.is_empty()
-        || names.any(|name| is_sent(info, own, name) && !is_sent(info, other, name))
+impl MatchedTable {
+    /// Returns whether the table has an approval. One from a dump knows the table only by its name,
+    /// so it counts only for the table that the dump has published.
+    pub(crate) fn is_approved(&self) -> bool {
+        let approvals = &self.chosen.history.approvals;
+        !approvals.is_empty() && (!approvals.is_restored || self.info.publication.is_some())
+    }
+
+    /// Returns the columns that are approved now.
+    pub(crate) fn list_approved(&self) -> BTreeSet<i16> {
+        let approvals = self.is_approved().then_some(&self.chosen.history.approvals);
+        approvals.map(|approvals| approvals.list_numbers()).unwrap_or_default()
+    }
+
+    /// Returns the approval of all columns that the table's rule sends.
+    pub(crate) fn approve_all(&self) -> Approval {
+        Approval::new(&self.info, &self.chosen.rule, &self.chosen.history.past)
+    }
+}
+
+/// What an `init` approves without `--approve`.
+pub(crate) struct Approver {
+    /// Whether the source has no approval yet.
+    pub(crate) is_first: bool,
+    /// The tables that the file has named before.
+    known: BTreeSet<String>,
+}
+
+impl Approver {
+    pub(crate) async fn read(context: &RuleContext<'_>, matched: &[MatchedTable]) -> Result<Self> {
+        if let Some(NamedTables { tables }) = NamedTables::read(context).await? {
+            return Ok(Self { is_first: false, known: tables });
+        }
+        let stored = stored_rules::find(context).await?;
+        Ok(Self {
+            is_first: matched.iter().all(|table| table.chosen.history.approvals.is_empty()),
+            known: stored.map(|stored| stored.tables.list_exact()).unwrap_or_default(),
+        })
+    }
+
+    /// Returns the table's next approval, or `None` if the table stays held back.
+    pub(crate) fn approve(&self, table: &MatchedTable) -> Option<Approval> {
+        if table.is_approved() {
+            return Some(table.approve_all().keep_known(&table.chosen.history.approvals));
+        }
+        let is_newly_named = table.chosen.is_exact && !self.known.contains(&table.info.name());
+        (self.is_first || is_newly_named).then(|| table.approve_all())
+    }
 }

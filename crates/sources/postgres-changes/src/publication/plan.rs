@@ -8,11 +8,12 @@ use postrider_store_postgres::tables::build_names;
 
 use crate::config::{ChangesConfig, PartitionName};
 use crate::publication::comparison::Selection;
+use crate::publication::held_back::Approver;
 use crate::publication::matched::MatchedTable;
 use crate::publication::member::{self, Transition};
 use crate::publication::script::Script;
 use crate::publication::selection::ChosenTable;
-use crate::publication::{COMMENT_SUFFIX, format_comment, held_back};
+use crate::publication::{COMMENT_SUFFIX, format_comment};
 use crate::rules::approval::{self, Approval};
 use crate::shared::RuleContext;
 use crate::{catalog, codes};
@@ -141,40 +142,15 @@ impl RuleContext<'_> {
         Ok(script)
     }
 
-    /// Returns a note that names the table's columns that wait for a person's approval.
-    async fn describe_waiting(&self, table: &MatchedTable) -> Result<Option<Notice>> {
-        let columns = Approval::new(table).list_new(&table.chosen.history.approvals);
-        let (code, state) = if self.config.strict {
-            (codes::TABLES_UNAPPROVED, (!columns.is_empty()).then(|| "waits for approval".into()))
-        } else {
-            let reason = held_back::find_likeness(self, table).await?;
-            (codes::TABLES_UNPUBLISHED, reason.map(|it| format!("is held back, because {it}")))
-        };
-        let command = if self.config.approve_by_name {
-            approval::format_command(&table.info.name())
-        } else {
-            "postrider init".to_owned()
-        };
-        Ok(state.map(|state: String| {
-            code.notice(format!("it {state}"))
-                .with_remedy(format!("{command} would approve the columns {columns:?}"))
-        }))
-    }
-
     async fn plan(&self) -> Result<Plan> {
         let store = self.plan_store().await?;
         let mut selection = self.select_for_init().await?;
-        // Without strict mode, the first `init` holds nothing back.
-        if self.config.strict || selection.publications.iter().any(|found| found.exists) {
-            for table in &mut selection.matched {
-                let note = self.describe_waiting(table).await?;
-                table.notes.extend(note);
-            }
+        let mut left_out = Vec::new();
+        if self.protects() {
+            let approver = Approver::read(self, &selection.matched).await?;
+            let is_left_out = |table: &mut MatchedTable| !note_approval(table, &approver);
+            left_out.extend(selection.matched.extract_if(.., is_left_out));
         }
-        let is_left_out = |table: &mut MatchedTable| {
-            self.config.approve_by_name && table.chosen.history.approvals.is_empty()
-        };
-        let left_out = Vec::from_iter(selection.matched.extract_if(.., is_left_out));
         let script = self.build_init(store, &selection).await?;
         let statements = script.list_statements();
         let Selection { mut matched, refused, .. } = selection;
@@ -193,4 +169,21 @@ impl RuleContext<'_> {
         let skipped = refused.into_iter().map(|one| one.problem).collect();
         Ok(Plan { statements, tables: tables.collect(), skipped })
     }
+}
+
+/// Notes which columns a plain `init` would approve, and which would still wait. Returns whether
+/// the table would have an approval.
+fn note_approval(table: &mut MatchedTable, approver: &Approver) -> bool {
+    let approval = approver.approve(table);
+    let new = approval.as_ref().map(|it| it.list_new(&table.list_approved())).unwrap_or_default();
+    if !new.is_empty() {
+        let note = format!("postrider init would approve the columns {new:?}");
+        table.notes.push(codes::TABLES_LIMITS.notice(note));
+    }
+    let approved = approval.as_ref().map(Approval::list_numbers).unwrap_or_default();
+    let waiting = table.approve_all().list_new(&approved);
+    if !waiting.is_empty() {
+        table.notes.push(approval::describe_waiting(&table.info.name(), &waiting));
+    }
+    approval.is_some()
 }

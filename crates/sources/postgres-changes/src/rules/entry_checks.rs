@@ -99,7 +99,7 @@ impl RuleContext<'_> {
         if stored.is_some_and(|stored| stored.rules == rules && stored.protected == protected) {
             return Ok(Vec::new());
         }
-        Ok(stored_rules::format_store(self.names, &rules, &protected).into())
+        Ok(stored_rules::format_store(self, &rules, &protected).into())
     }
 
     /// Checks the `[[source.table]]` rules. `followed` has the names of protected columns that a
@@ -114,7 +114,7 @@ impl RuleContext<'_> {
     ) -> Result<CheckedEntries> {
         let mut checked =
             CheckedEntries { warnings: self.rules.list_unreachable(), ..Default::default() };
-        if self.exclude.is_empty() && !self.rules.0.iter().any(TableConfig::is_protective) {
+        if !self.rules.protects(&self.exclude) {
             return Ok(checked);
         }
         let tables = list_tables(self).await?;

@@ -11,6 +11,8 @@ pub(crate) mod privacy;
 pub(crate) mod rule_sync;
 pub(crate) mod stored_rules;
 
+use std::collections::BTreeSet;
+
 use postrider_core::{Error, Notice, Result, Topic};
 use postrider_settings::Settings;
 use postrider_source_postgres_wal::MAX_SLOT_NAME_BYTES;
@@ -61,14 +63,6 @@ impl ChangesConfig {
         if self.table_events && self.envelope != Envelope::Native {
             let text = "not supported with Debezium's envelope or the flat one";
             return Err(Error::for_setting("table_events", text).with_remedy("remove table_events"));
-        }
-        if self.approve_by_name && !self.strict {
-            return Err(Error::for_setting("approve_by_name", "works only in strict mode")
-                .with_remedy("add strict = true"));
-        }
-        if self.strict && self.partition_name == PartitionName::Leaf {
-            let text = "not supported with partition_name = \"leaf\"";
-            return Err(Error::for_setting("strict", text).with_remedy("remove one of the two"));
         }
         self.check_modes()?;
         self.check_tables(&self.tables, &self.exclude)?;
@@ -122,6 +116,12 @@ impl ChangesConfig {
         Ok(())
     }
 
+    /// Returns whether these settings keep anything from the consumers. Only what a person has
+    /// approved is then sent.
+    pub(crate) fn protects(&self, tables: &TableConfigs, exclude: &[String]) -> bool {
+        self.strict || tables.protects(exclude)
+    }
+
     /// Returns the names of the publication of all operations, and of that of inserts and
     /// truncates.
     pub(crate) fn list_publications(&self) -> [String; 2] {
@@ -170,6 +170,16 @@ fn check_exclude(tables: &TableConfigs, exclude: &[String]) -> Result<()> {
 }
 
 impl TableConfigs {
+    /// Returns whether any table, column or row is left out or hashed.
+    pub(crate) fn protects(&self, exclude: &[String]) -> bool {
+        !exclude.is_empty() || self.0.iter().any(TableConfig::is_protective)
+    }
+
+    /// Returns the tables that the `[[source.table]]` rules name without a pattern.
+    pub(crate) fn list_exact(&self) -> BTreeSet<String> {
+        self.0.iter().filter(|rule| !rule.is_pattern()).map(|rule| rule.name.clone()).collect()
+    }
+
     /// Returns the `[[source.table]]` rule for a table that is known under these names.
     pub(crate) fn find(&self, names: &[&str]) -> Option<&TableConfig> {
         self.0.iter().find(|rule| names.iter().any(|name| rule.is_match(name)))

@@ -130,7 +130,7 @@ fn extend(
 /// The protection then survives a rename.
 pub(crate) async fn record(context: &RuleContext<'_>) -> Result<()> {
     let RuleContext { connections, names, rules, .. } = *context;
-    if context.exclude.is_empty() && !rules.0.iter().any(TableConfig::is_protective) {
+    if !rules.protects(&context.exclude) {
         return Ok(());
     }
     let tables = list_tables(context).await?;

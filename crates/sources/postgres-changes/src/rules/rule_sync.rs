@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::codes;
 use crate::config::TableConfigs;
+use crate::rules::approval::opening;
 use crate::rules::guard::RuleView;
 use crate::rules::matching::check_partitions;
 use crate::rules::past;
@@ -69,10 +70,9 @@ impl SharedState {
         view
     }
 
-    /// Returns whether `strict` is set in the relay's settings, or was set at the last `init` or
-    /// `reload`.
-    pub(crate) fn is_strict(&self) -> bool {
-        self.config.strict || self.stored_rules().is_some_and(|stored| stored.is_strict())
+    /// Returns whether `rules` protect anything, or those of the last `init` or `reload` did.
+    pub(crate) fn needs_approval(&self, rules: &TableConfigs) -> bool {
+        self.with_rules(rules).protects() || self.stored_rules().is_some_and(|it| it.protects())
     }
 
     /// Returns the `[[source.table]]` rules of the last `init` or `reload`, as they were last read
@@ -111,6 +111,7 @@ impl SharedState {
             let rules = self.rules();
             let statements = self.with_rules(&rules).plan_store().await?.join(";\n");
             past::record(&self.with_rules(&rules)).await?;
+            opening::approve_published(&self.with_rules(&rules)).await?;
             self.store.connections().run_batch("store the entries", statements).await?;
             self.record_stored(&rules);
         }
@@ -142,6 +143,7 @@ impl SharedState {
             check_partitions(&context).await?;
         }
         past::record(&context).await?;
+        opening::approve_published(&context).await?;
         self.set_rules(Arc::new(tables), exclude, true);
         if let Err(error) = self.sync_rules().await {
             self.set_rules(former, former_exclude, false);

@@ -39,13 +39,18 @@ BEGIN
         INSERT INTO {schema}.change_setup AS s (outbox, kind, relation, state)
         VALUES ({outbox_text}, 'entries', 0, current_setting('postrider.entries')::json)
         ON CONFLICT (outbox, kind, relation) DO UPDATE SET state = excluded.state
-        WHERE s.state::text <> excluded.state::text;
+        WHERE s.state::text <> excluded.state::text;{end_approvals}
         IF current_setting('synchronous_commit') = 'off' THEN
             SET LOCAL synchronous_commit = local;
         END IF;
     END IF;
 END
 $do$";
+
+/// Lets rules that protect nothing end the approvals. Later protection then starts with what is
+/// being sent.
+const END_APPROVALS: &str = "
+        DELETE FROM {schema}.change_setup WHERE outbox = {outbox_text} AND kind = 'approving';";
 
 /// The number and name of each column that was in `hide` or `hash` when the `[[source.table]]`
 /// rules were stored. A sink that first sees a table after a column's rename learns from this which
@@ -178,12 +183,14 @@ pub(crate) fn describe_rules(tables: &TableConfigs, exclude: &[String], is_stric
 /// Returns the statements that store the `[[source.table]]` rules. They must run in one
 /// transaction.
 pub(crate) fn format_store(
-    names: &Names,
+    context: &RuleContext<'_>,
     rules: &Value,
     protected: &ProtectedColumns,
 ) -> [String; 2] {
     let text = quote_literal(&json!({ "rules": rules, "protected": protected }).to_string());
-    [format!("SET LOCAL postrider.entries = {text}"), names.fill(STORE)]
+    let store =
+        STORE.replace("{end_approvals}", if context.protects() { "" } else { END_APPROVALS });
+    [format!("SET LOCAL postrider.entries = {text}"), context.names.fill(&store)]
 }
 
 /// Reads the stored `[[source.table]]` rules. Returns `known` itself while its revision is current.
@@ -232,6 +239,11 @@ impl StoredRules {
 
     pub(crate) fn is_strict(&self) -> bool {
         self.rules["strict"] == true
+    }
+
+    /// Returns whether these rules send only what a person has approved.
+    pub(crate) fn protects(&self) -> bool {
+        self.is_strict() || self.tables.protects(&self.exclude)
     }
 
     /// Describes a column, rows or an operation that the relay's `[[source.table]]` rules (`own`)

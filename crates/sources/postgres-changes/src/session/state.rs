@@ -42,6 +42,9 @@ pub(crate) struct TableState {
     /// The `[[source.table]]` rule's `columns`, `hide` and `hash` at the last catalog poll. A state
     /// of the first format lacks them.
     pub(crate) lists: Option<[Vec<String>; 3]>,
+    /// The numbers of the approved columns at the last catalog poll, if an approval was needed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) approved: Option<BTreeSet<i16>>,
     /// The position at which the columns or the format of the table's key last changed. Older keys
     /// in `change_key` have the former columns or format.
     pub(crate) key_since: Option<Position>,

@@ -1,15 +1,15 @@
 //! Finds the `[[source.table]]` rule that applies to a table, and builds the table as its events
 //! show it.
 //!
-//! A table is built in three steps: its rule is applied (`Table::build`), the setting `strict`
-//! removes what nobody has approved (`strict`), and the result is checked (`admission`).
+//! A table is built in three steps: its rule is applied (`Table::build`), what nobody has approved
+//! is removed (`approved`), and the result is checked (`admission`).
 //!
 //! Invariant: a table whose rule can't protect what it names gives an error instead of rows. A
 //! table is matched against the rules also by its first name, by its name at the last `init` or
 //! `reload`, and by the name of every parent that it has had.
 
 mod admission;
-mod strict;
+mod approved;
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
@@ -24,6 +24,7 @@ use crate::catalog::history::{self, TableHistory};
 use crate::catalog::{PublishedTable, TableInfo};
 use crate::config::{TableConfig, TableConfigs};
 use crate::edition::Edition;
+use crate::rules::approval::opening;
 use crate::rules::guard::{EntryUse, RuleView};
 use crate::rules::stored_rules::TableNames;
 use crate::session::output::Output;
@@ -32,7 +33,7 @@ use crate::table::former_columns::TablePast;
 use crate::table::names::fill_topic;
 use crate::table::topics::{TableTopic, TopicOwners};
 use crate::table::{Table, to_relation};
-pub(super) use strict::Omission;
+pub(super) use approved::Omission;
 
 /// Where the rows come from for which a table is built.
 #[derive(Clone, Copy)]
@@ -54,10 +55,13 @@ struct Description<'a> {
 }
 
 /// The result of building a table.
+#[derive(Default)]
 pub(super) struct BuiltTable {
-    /// `None` if no `[[source.table]]` rule matches, or if `strict` leaves out whole changes.
+    /// `None` if no `[[source.table]]` rule matches, or if the key is not approved.
     pub(super) table: Option<Arc<Table>>,
     pub(super) omission: Option<Omission>,
+    /// Whether a value is left out only because the log does not tell its column.
+    pub(super) is_in_doubt: bool,
 }
 
 /// Applies the `[[source.table]]` rules to tables, and runs every check that must pass before a row
@@ -72,6 +76,8 @@ pub(super) struct TableBuilder {
     system: u64,
     /// The `[[source.table]]` rules as of the last catalog poll.
     pub(super) rules: Arc<TableConfigs>,
+    /// Whether only approved columns are sent, as of the last catalog poll. `None` before the first.
+    needs_approval: Option<bool>,
     edition: Edition,
     /// The topics of the captured tables, as of the last catalog poll.
     topics: TopicOwners,
@@ -89,6 +95,7 @@ impl TableBuilder {
             progress: Arc::clone(&output.progress),
             system,
             rules: output.shared.rules(),
+            needs_approval: None,
             edition: Edition::default(),
             topics: TopicOwners::default(),
             histories: HashMap::new(),
@@ -98,6 +105,17 @@ impl TableBuilder {
     pub(super) async fn load_edition(&mut self) -> Result<()> {
         self.edition = Edition::read(&self.shared.with_rules(&self.rules)).await?;
         self.edition.store_if_missing(&self.shared.store).await
+    }
+
+    pub(super) fn needs_approval(&self) -> bool {
+        self.needs_approval != Some(false)
+    }
+
+    /// Returns the columns that are approved in a table or its partitioned table, or `None` if no
+    /// approval is needed.
+    pub(super) fn list_approved(&self, id: u32) -> Option<BTreeSet<i16>> {
+        let history = self.histories.get(&id).filter(|_| self.needs_approval())?;
+        Some(history.find_approvals().list_numbers())
     }
 
     pub(super) fn has_new_rules(&self) -> bool {
@@ -120,14 +138,20 @@ impl TableBuilder {
             context.check_rules(view.stored.as_deref(), &followed).await?;
         }
         lock(&self.shared.sync_state).checked = Some(Arc::clone(&view.own));
-        let is_new = !Arc::ptr_eq(&rules, &self.rules);
+        let needs_approval = self.shared.needs_approval(&rules);
+        if self.needs_approval.is_none() {
+            // No `init` or `reload` may have seen these rules, or only one of an earlier release.
+            opening::approve_published(&self.shared.with_rules(&rules)).await?;
+        }
+        let before = self.needs_approval.replace(needs_approval);
+        let is_new = !Arc::ptr_eq(&rules, &self.rules) || before == Some(!needs_approval);
         self.rules = rules;
         Ok((view, is_new))
     }
 
     /// Reads the parents and former names of the published tables, and stores their new parents.
-    /// Returns the tables whose parents or former names have changed, which may now have other
-    /// `[[source.table]]` rules.
+    /// Returns the tables whose parents, former names or approved columns have changed, of which
+    /// other columns may now be sent.
     pub(super) async fn update_histories(
         &mut self,
         members: &[PublishedTable],
@@ -142,7 +166,10 @@ impl TableBuilder {
                 store.connections().query("store a table's parents", &sql, &[]).await?;
             }
             if self.histories.get(id).is_some_and(|known| {
-                known.parents != history.parents || known.past.names != history.past.names
+                known.parents != history.parents
+                    || known.past.names != history.past.names
+                    || known.find_approvals().list_numbers()
+                        != history.find_approvals().list_numbers()
             }) {
                 changed.push(*id);
             }
@@ -306,19 +333,19 @@ impl TableBuilder {
         let root = current.map_or("", |info| &info.root);
         let names = self.describe_use(states, relation.id, [&name, root], history).names;
         let Some(rule) = names.find_unless_excluded(&self.rules, &self.shared.exclude()) else {
-            return Ok(BuiltTable { table: None, omission: None });
+            return Ok(BuiltTable::default());
         };
         let past = self.find_past(states, relation.id, &names, history);
         let table =
             Table::build((&self.shared, &self.edition), relation, current, &rule, &past).await?;
-        let (table, omission) = if self.shared.is_strict() {
-            Box::pin(self.keep_approved(table, description, &past)).await?
+        let built = if self.needs_approval() {
+            Box::pin(self.keep_approved(table, description, (history, &past))).await?
         } else {
-            (Some(table), None)
+            BuiltTable { table: Some(Arc::new(table)), ..BuiltTable::default() }
         };
-        if let Some(table) = &table {
+        if let Some(table) = &built.table {
             self.admit(states, table, relation, current, history).await?;
         }
-        Ok(BuiltTable { table: table.map(Arc::new), omission })
+        Ok(built)
     }
 }

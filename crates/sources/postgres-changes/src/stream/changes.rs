@@ -43,9 +43,7 @@ impl Stream<'_> {
     /// changes.
     async fn build_from_relation(&mut self, id: u32) -> Result<Option<Arc<Table>>> {
         let connections = self.shared.store.connections();
-        let mut rules = self.builder.rules.0.iter();
-        let has_private_columns = rules.any(|rule| !rule.hide.is_empty() || !rule.hash.is_empty());
-        if self.shared.is_strict() || has_private_columns {
+        if self.builder.needs_approval() {
             // A commit reaches the log before the catalog shows it. Until then, a column that this
             // transaction has replaced would still look approved. A table that it has created would
             // look dropped, so that nothing would check its names in `hide` and `hash`.
@@ -56,7 +54,7 @@ impl Stream<'_> {
         let relation = self.relations.get(id)?;
         let at = self.log.transaction()?.commit;
         let states = &self.tables.states;
-        let BuiltTable { table, omission } =
+        let BuiltTable { table, omission, is_in_doubt } =
             self.builder.build_from_log(states, (relation, at), current.first()).await?;
         if table.is_none() && current.first().is_none_or(|info| info.publication.is_none()) {
             tracing::warn!(
@@ -68,12 +66,12 @@ impl Stream<'_> {
         if let Some(omission) = omission {
             self.tables.read_incomplete(id, omission, &mut self.snapshots, &mut self.pages);
         }
-        // The log announces neither an approval nor a change of a composite type. A table that
-        // depends on either is built again once the stream has passed the log's present end.
+        // The log announces neither the end of a doubt nor a change of a composite type. A table
+        // that depends on either is built again once the stream has passed the log's present end.
         let has_composite = table.as_ref().is_some_and(|table| {
             !table.is_debezium && table.columns.iter().any(|column| column.kind.has_attributes())
         });
-        let may_change = omission.is_some() || has_composite;
+        let may_change = is_in_doubt || has_composite;
         self.relations.set_table(id, table.clone(), may_change.then_some(end));
         Ok(table)
     }

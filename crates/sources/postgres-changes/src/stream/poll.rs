@@ -70,7 +70,9 @@ impl Stream<'_> {
         let reading = self.read_catalog().await?;
 
         // 2. Adopt the rules before any table is matched against them.
+        //    Approvals are stored before the rules that need them, so they are read afterwards.
         let (view, has_new_rules) = self.adopt_rules().await?;
+        self.follow_histories(&reading.members).await?;
 
         // 3. Find the captured tables, and give each a state, which the later phases need.
         let captured = self.follow_published_tables(&reading, &view, has_gap).await?;
@@ -78,8 +80,9 @@ impl Stream<'_> {
         // 4. Find the migrations that have altered values, and store each table's present columns.
         Box::pin(self.follow_silent_changes(&captured, &reading)).await?;
 
-        // 5. Find the rules that send other columns now. That needs the columns from phase 4.
+        // 5. Find the tables that send other columns now. That needs the columns from phase 4.
         self.follow_column_lists(&captured);
+        self.follow_approvals(&captured);
 
         // 6. Stop capturing all other tables, so that phase 7 starts no snapshot of them.
         self.release_other_tables(&captured, reading.end).await?;
@@ -104,13 +107,6 @@ impl Stream<'_> {
         let horizon = metadata::read_horizon(connections).await?;
         let members = catalog::list_members(connections, &publications).await?;
         let overview = metadata::read_overview(connections, &publications).await?;
-        // A table with a new parent or former name may have another rule now, so everything that
-        // was built under its former rule is dropped.
-        for id in self.builder.update_histories(&members).await? {
-            self.snapshots.discard_chunk(id);
-            self.relations.invalidate_table(id);
-            self.relations.set_schema_sent(id, false);
-        }
         let end = self.log.check_visibility(connections).await?;
         Ok(CatalogReading { mark, horizon, members, overview, end })
     }
@@ -124,6 +120,17 @@ impl Stream<'_> {
             self.relations.invalidate_all();
         }
         Ok((view, has_new_rules))
+    }
+
+    /// Drops everything that was built for a table whose parents, former names or approvals have
+    /// changed.
+    async fn follow_histories(&mut self, members: &[PublishedTable]) -> Result<()> {
+        for id in self.builder.update_histories(members).await? {
+            self.snapshots.discard_chunk(id);
+            self.relations.invalidate_table(id);
+            self.relations.set_schema_sent(id, false);
+        }
+        Ok(())
     }
 
     /// Reports that the catalog is handled up to `mark`, unless a table's comparison was postponed,

@@ -23,8 +23,8 @@ struct RelationState {
     table: Option<Option<Arc<Table>>>,
     is_schema_sent: bool,
     /// If set, the table is built again once the stream reaches this LSN, where the log ended when
-    /// the table was built. The log announces neither a change of a composite type nor a column's
-    /// approval by `init`.
+    /// the table was built. The log announces neither a change of a composite type nor that a
+    /// value's column has become certain.
     valid_until: Option<Lsn>,
     /// The `[[source.table]]` rule's filter, which is compiled at the table's first change.
     filter: Option<Box<RowFilter>>,

@@ -98,8 +98,8 @@ impl TableTracker {
         self.states.values_mut().for_each(|state| (state.metadata, state.horizon) = (None, None));
     }
 
-    /// Marks the consumer's copy of a table as outdated, because `strict` has left something out of
-    /// its events. It also restarts the table's snapshot if the settings allow.
+    /// Marks the consumer's copy of a table as outdated, because something unapproved was left
+    /// out of its events. It also restarts the table's snapshot if the settings allow.
     pub(super) fn read_incomplete(
         &mut self,
         id: u32,

@@ -4,6 +4,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by a panic")]
 
+mod approval;
 mod blocked;
 mod conformance;
 mod debezium;
@@ -23,7 +24,6 @@ mod schema;
 mod silent;
 mod snapshot;
 mod snapshot_tables;
-mod strict;
 mod support;
 mod suspects;
 mod types;

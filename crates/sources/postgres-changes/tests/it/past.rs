@@ -30,7 +30,7 @@ async fn an_excluded_table_stays_out_when_it_is_detached_or_renamed_until_an_ent
         .sql
         .run("ALTER TABLE person RENAME TO people; CREATE TABLE note (id int PRIMARY KEY)")
         .await;
-    source.prepare().await.unwrap();
+    approve_all(&source).await;
     assert_eq!(list_published(&fixture).await, "note");
     let advice = source.advice(&source.report().await.unwrap()).await.unwrap();
     let is_named = |name| advice.weaker.iter().any(|one| one.contains(name));
@@ -48,7 +48,7 @@ async fn a_detached_partition_keeps_the_protection_of_its_table() {
     let mut consumer = fixture.start(configure([login, everything()])).await;
     consumer.take(1).await;
     fixture.sql.run("ALTER TABLE login DETACH PARTITION january").await;
-    consumer.source.prepare().await.unwrap();
+    approve_all(&consumer.source).await;
     let event = consumer.take(1).await.remove(0);
     assert_eq!(
         (&event["table"], event["after"].to_string()),
@@ -68,7 +68,7 @@ async fn a_detached_partition_stays_protected_when_the_entry_follows_a_rename() 
         let mut consumer = fixture.start(hide("public.login", "token")).await;
         consumer.take(1).await;
         fixture.sql.run("ALTER TABLE login DETACH PARTITION january").await;
-        consumer.source.prepare().await.unwrap();
+        approve_all(&consumer.source).await;
         consumer.take(1).await;
         consumer.kill();
         fixture.sql.run(&format!("ALTER TABLE login {rename}")).await;
@@ -102,9 +102,10 @@ async fn only_a_person_publishes_a_copy_and_hears_of_its_columns_first() {
         CREATE TABLE person_new (LIKE person INCLUDING ALL, locale text)";
     fixture.sql.run(copy).await;
     source.prepare_unattended().await.unwrap();
-    assert_eq!(list_published(&fixture).await, "note person");
+    source.prepare().await.unwrap();
+    assert_eq!(list_published(&fixture).await, "person");
     let named = std::sync::Mutex::new(String::new());
-    source.approve(&[], &|text| named.lock().unwrap().push_str(&text)).await.unwrap();
+    source.approve(&texts(&["*"]), &|text| named.lock().unwrap().push_str(&text)).await.unwrap();
     let named = named.into_inner().unwrap();
     assert!(named.contains("person_new") && named.contains("password"), "{named}");
     assert_eq!(list_published(&fixture).await, "note person person_new");
@@ -116,14 +117,9 @@ async fn the_remedy_for_a_copy_begins_with_its_protection() {
     let person = TableConfig::new("public.person").hide(texts(&["password"]));
     let source = fixture.open(configure([person, everything()])).await;
     source.prepare().await.unwrap();
-    fixture.sql.run("CREATE TABLE note (id int PRIMARY KEY)").await;
-    let report = source.report().await.unwrap();
-    assert!(report.uncaptured_tables[0].problem.contains("; run postrider init"));
-
     fixture.sql.run("CREATE TABLE person_old (LIKE person INCLUDING ALL)").await;
     let report = source.report().await.unwrap();
-    let [note, copy] = &report.uncaptured_tables[..] else { panic!("{report:?}") };
-    assert!(note.problem.contains("; first protect the tables"), "{note:?}");
+    let [copy] = &report.uncaptured_tables[..] else { panic!("{report:?}") };
     let (problem, remedy) = copy.problem.split_once("; ").unwrap();
     assert!(problem.contains("may hold protected") && problem.contains("password"), "{problem}");
     assert!(remedy.starts_with("if it does, first add the table to `exclude`"), "{remedy}");

@@ -214,17 +214,35 @@ async fn a_column_stays_hidden_through_a_rename_before_the_first_row_and_in_a_ba
 }
 
 #[tokio::test]
-async fn a_table_that_is_created_again_without_its_hidden_column_waits() {
+async fn a_table_that_is_created_again_sends_nothing_until_it_is_approved() {
     let fixture = create(PERSON).await;
-    let mut consumer = fixture.start(stream_only([hiding("public.person", &["password"])])).await;
+    let mut consumer = fixture.start(configure([hiding("public.person", &["password"])])).await;
     let again = "DROP TABLE person; CREATE TABLE person (id int PRIMARY KEY, pw text);
         ALTER PUBLICATION postrider_outbox ADD TABLE person;
         INSERT INTO person VALUES (1, 'secret')";
     fixture.sql.run(again).await;
-    assert!(find_refusal(&mut consumer).await.contains("so its rows wait"));
+    pass_changes(&fixture, &mut consumer).await;
     let corrected = TableConfigs(vec![hiding("public.person", &["pw"])]);
     consumer.source.replace_tables(corrected).await.unwrap();
-    assert_eq!(consumer.take(1).await[0]["after"], json!({"id": 1}));
+    approve_all(&consumer.source).await;
+    while consumer.replica.is_empty() {
+        consumer.take(1).await;
+    }
+    assert_eq!(consumer.replica["1"], json!({"id": 1}));
+}
+
+/// Reads until the checkpoint has passed all that is committed. No row may come before that.
+async fn pass_changes(fixture: &Fixture, consumer: &mut TestConsumer) {
+    let end = fixture.sql.read("pg_current_wal_lsn()").await;
+    let place = async |consumer: &TestConsumer| {
+        consumer.source.report().await.unwrap().sinks.remove(0).place
+    };
+    while fixture.sql.read(&format!("'{}'::pg_lsn >= '{end}'", place(consumer).await)).await
+        != "true"
+    {
+        consumer.step().await.unwrap();
+    }
+    assert_eq!(consumer.entries.front().map(parse), None);
 }
 
 /// A commit that waits for a standby is in the log, and the catalog does not show it yet.
@@ -246,8 +264,15 @@ async fn a_table_that_an_invisible_commit_has_created_again_sends_no_hidden_valu
         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
         fixture.sql.run(&format!("SELECT pg_cancel_backend(pid) {waiting}")).await;
     };
-    let (_, (), refusal) = tokio::join!(write, read, find_refusal(&mut consumer));
-    assert!(refusal.contains("so its rows wait"), "{refusal}");
+    let pass = async {
+        while fixture.sql.read("SELECT count(*) FROM pg_attribute WHERE attname = 'pw'").await
+            == "0"
+        {
+            consumer.step().await.unwrap();
+        }
+    };
+    tokio::join!(write, read, pass);
+    pass_changes(&fixture, &mut consumer).await;
 }
 
 /// A relay has read rows for a sink that is down. Then it is reloaded, or `init` runs.

@@ -41,6 +41,11 @@ pub(crate) fn texts(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
 }
 
+/// Does what `postrider init --approve '*.*'` does.
+pub(crate) async fn approve_all(source: &PostgresChanges) {
+    source.approve_tables(&texts(&["*.*"])).await.expect("approved");
+}
+
 pub(crate) async fn wait_for(is_done: impl Fn() -> bool) {
     let wait = Wait::new("the relay gets there", PATIENCE);
     while !is_done() {

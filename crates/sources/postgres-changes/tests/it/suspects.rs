@@ -16,19 +16,19 @@ fn hide(table: &str, columns: &[&str]) -> TableConfig {
     TableConfig::new(table).hide(texts(columns))
 }
 
-async fn start(entry: TableConfig, is_strict: bool) -> (Fixture, TestConsumer) {
+async fn start(entry: TableConfig) -> (Fixture, TestConsumer) {
     let fixture = Fixture::with(Options::new(Version::V15), TABLES).await;
-    let mut consumer = fixture.start(configure([entry]).strict(is_strict)).await;
+    let mut consumer = fixture.start(configure([entry])).await;
     assert_eq!(consumer.take_ops(1).await, ["read 1"]);
     consumer.finish_snapshots().await;
     (fixture, consumer)
 }
 
-/// Does what `postrider reload` and `postrider init` do.
+/// Does what `postrider reload` and `postrider init --approve` do.
 async fn apply(consumer: &mut TestConsumer, entries: impl IntoIterator<Item = TableConfig>) {
     consumer.kill();
     consumer.source.set_tables(configure(entries).tables).unwrap();
-    consumer.source.prepare().await.unwrap();
+    approve_all(&consumer.source).await;
 }
 
 /// Reads until `row` arrives. Only the same row without its new column may come first.
@@ -45,7 +45,7 @@ async fn take_until(consumer: &mut TestConsumer, row: Value) {
 #[tokio::test]
 async fn a_hidden_column_that_stays_on_the_server_hides_no_new_column() {
     let entry = hide("public.client", &["ssn"]).apply_on(ApplyOn::Server);
-    let (fixture, mut consumer) = start(entry.clone(), false).await;
+    let (fixture, mut consumer) = start(entry.clone()).await;
     fixture.sql.run("ALTER TABLE client ADD city text").await;
     apply(&mut consumer, [entry]).await;
     fixture.sql.run("UPDATE client SET city = 'Oslo'").await;
@@ -56,7 +56,7 @@ async fn a_hidden_column_that_stays_on_the_server_hides_no_new_column() {
 #[tokio::test]
 async fn a_move_to_the_server_ends_no_suspicion_and_is_reported() {
     let entry = hide("public.client", &["ssn"]);
-    let (fixture, mut consumer) = start(entry.clone(), false).await;
+    let (fixture, mut consumer) = start(entry.clone()).await;
     consumer.kill();
     let migration = "ALTER TABLE client RENAME ssn TO city; UPDATE client SET id = id;
         ALTER TABLE client RENAME city TO ssn; ALTER TABLE client ADD city text";
@@ -71,7 +71,7 @@ async fn a_move_to_the_server_ends_no_suspicion_and_is_reported() {
 #[tokio::test]
 async fn a_column_that_the_publication_keeps_back_is_reported_until_an_entry_decides() {
     let pattern = hide("public.*", &["password", "ssn"]).apply_on(ApplyOn::Server);
-    let (fixture, mut consumer) = start(pattern.clone(), false).await;
+    let (fixture, mut consumer) = start(pattern.clone()).await;
     assert_eq!(consumer.list_attention().await, [""; 0]);
     fixture.sql.run("ALTER TABLE client ADD city text DEFAULT 'Oslo'").await;
     apply(&mut consumer, [pattern.clone()]).await;
@@ -86,9 +86,9 @@ async fn a_column_that_the_publication_keeps_back_is_reported_until_an_entry_dec
 
 #[tokio::test]
 async fn a_column_that_is_hidden_on_suspicion_is_reported_until_an_entry_decides() {
-    for (is_strict, is_private) in [(false, false), (true, false), (false, true)] {
+    for is_private in [false, true] {
         let pattern = hide("public.*", &["password", "ssn"]);
-        let (fixture, mut consumer) = start(pattern.clone(), is_strict).await;
+        let (fixture, mut consumer) = start(pattern.clone()).await;
         fixture.sql.run("ALTER TABLE client DROP ssn, ADD city text").await;
         apply(&mut consumer, [pattern.clone()]).await;
         fixture.sql.run("UPDATE client SET city = 'Oslo'").await;
@@ -111,7 +111,7 @@ async fn a_column_that_is_hidden_on_suspicion_is_reported_until_an_entry_decides
 
 #[tokio::test]
 async fn a_renamed_hidden_column_is_not_reported_as_a_public_one() {
-    let (fixture, mut consumer) = start(hide("public.*", &["password", "ssn"]), false).await;
+    let (fixture, mut consumer) = start(hide("public.*", &["password", "ssn"])).await;
     fixture.sql.run("ALTER TABLE client RENAME ssn TO tax; UPDATE client SET id = id").await;
     assert_eq!(consumer.take(1).await[0]["after"], json!({"id": 1}));
     consumer.finish_snapshots().await;
@@ -119,24 +119,9 @@ async fn a_renamed_hidden_column_is_not_reported_as_a_public_one() {
 }
 
 #[tokio::test]
-async fn a_snapshot_follows_when_a_suspicion_ends_by_itself() {
-    let (fixture, mut consumer) = start(hide("public.client", &["ssn"]), false).await;
-    let migration = "ALTER TABLE client RENAME ssn TO tax; ALTER TABLE client ADD city text;
-        UPDATE client SET city = 'Oslo'";
-    fixture.sql.run(migration).await;
-    assert_eq!(consumer.take(1).await[0]["after"], json!({"id": 1}));
-    fixture.sql.run("ALTER TABLE client RENAME tax TO ssn").await;
-    let attention = consumer.list_attention().await.concat();
-    assert!(attention.contains("column \"city\" is not sent"), "{attention}");
-    fixture.sql.run("INSERT INTO client VALUES (2)").await;
-    assert_eq!(consumer.take_ops(3).await, ["insert 2", "read 1", "read 2"]);
-    assert_eq!(consumer.replica["1"], json!({"id": 1, "city": "Oslo"}));
-}
-
-#[tokio::test]
 async fn a_new_column_with_the_former_name_of_a_hidden_one_is_sent_or_reported() {
     let on_server = |column| hide("public.client", &[column]).apply_on(ApplyOn::Server);
-    let (fixture, mut consumer) = start(on_server("ssn"), false).await;
+    let (fixture, mut consumer) = start(on_server("ssn")).await;
     fixture.sql.run("ALTER TABLE client RENAME ssn TO tax; ALTER TABLE client ADD ssn text").await;
     apply(&mut consumer, [on_server("tax")]).await;
     fixture.sql.run("UPDATE client SET ssn = 'public'").await;

@@ -6,7 +6,7 @@
 //! approval.
 //!
 //! Invariant: a value is sent only under a name that was approved, and never under the name of an
-//! unapproved column at which a sink has waited.
+//! unapproved column that a sink has left out.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use super::{Approval, Change};
 use crate::rules::past::Column;
 
 /// Returns the wanted names that are approved. `since` has the last approval before the change, and
-/// all later ones. `refused` has the columns at which a sink has waited.
+/// all later ones. `refused` has the columns that a sink has left out.
 pub(super) fn select_by_name(
     change: &Change<'_>,
     since: &[&Approval],
@@ -24,8 +24,8 @@ pub(super) fn select_by_name(
         return Vec::new();
     };
     let mut suspect_names = BTreeSet::new();
-    for column @ (_, name) in refused {
-        if !since.iter().any(|approval| approval.columns.contains(column)) {
+    for (number, name) in refused {
+        if !since.iter().any(|approval| approval.list_numbers().contains(number)) {
             suspect_names.insert(name);
         }
     }

@@ -1,11 +1,11 @@
 //! Words what a person is told about columns that wait for approval.
 
-use postrider_core::Error;
+use postrider_core::Notice;
 
 use crate::codes;
 
 /// Why a consumer's copy is outdated after a value could not be traced to an approved column.
-pub(crate) const VALUES_LEFT_OUT: &str = "strict mode has left values out of its changes";
+pub(crate) const VALUES_LEFT_OUT: &str = "values were left out for lack of an approval";
 
 /// Returns the command that approves a table, as a shell takes it.
 pub(crate) fn format_command(table: &str) -> String {
@@ -20,15 +20,11 @@ pub(crate) fn describe(table: &str, columns: &[String]) -> String {
     format!("table {table:?}, columns {columns:?}")
 }
 
-/// Returns the error with which a sink waits for the approval of these columns.
-pub(crate) fn refuse(table: &str, columns: &[String]) -> Error {
-    Error::permanent(format!(
-        "strict mode has no approval for {}; the sink waits, and nothing is lost",
-        describe(table, columns)
-    ))
-    .with_remedy(format!(
-        "hide what is private, apply that to a running relay with postrider reload, then run {}",
+/// Says that these columns of a table are not sent. It continues a sentence about the table.
+pub(crate) fn describe_waiting(table: &str, columns: &[String]) -> Notice {
+    let problem = format!("nobody has approved the columns {columns:?}, so they are not sent");
+    codes::TABLES_UNAPPROVED.notice(problem).with_remedy(format!(
+        "add each private one to `hide`, and send the others with {}",
         format_command(table)
     ))
-    .with_code(codes::TABLES_UNAPPROVED)
 }

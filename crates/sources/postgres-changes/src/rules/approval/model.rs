@@ -159,6 +159,7 @@ impl Model {
             "{}: approved {:?}, hashed {:?}",
             self.lsn, approval.columns, self.hashed
         ));
+        self.is_snapshot_due |= !approval.list_new(&self.approvals.list_numbers()).is_empty();
         if let Some(approvals) = self.approvals.add(self.lsn, approval) {
             self.approvals = approvals;
         }
@@ -227,7 +228,7 @@ impl Model {
         done
     }
 
-    /// Lets the sink read up to `most` changes, or until it must wait.
+    /// Lets the sink read up to `most` changes.
     fn read_log(&mut self, most: usize) {
         for _ in 0..most {
             let Some(row) = self.unread.front().cloned() else { return };
@@ -235,7 +236,7 @@ impl Model {
             let lag = self.rng.random_range(0..STEPS as u64);
             let decision = self.ask(&row, row.commit.saturating_sub(lag));
             self.history.push(format!("read the row of {}: {decision:?}", row.commit));
-            let Decision::Send { names, needs_snapshot } = decision else { return };
+            let Decision { names, needs_snapshot } = decision;
             for number in self.deliver(&row, &names) {
                 self.owed.remove(&(row.commit, number));
             }
@@ -244,13 +245,13 @@ impl Model {
         }
     }
 
-    /// Reads all rows as they are now, if a snapshot is due and need not wait.
+    /// Reads all rows as they are now, if a snapshot is due.
     fn take_snapshot(&mut self) {
         if !self.is_snapshot_due {
             return;
         }
         let rows = Insert { commit: u64::MAX, values: self.list_present() };
-        let Decision::Send { names, needs_snapshot } = self.ask(&rows, u64::MAX) else { return };
+        let Decision { names, needs_snapshot } = self.ask(&rows, u64::MAX);
         self.history.push(format!("a snapshot has sent {names:?}"));
         let done = self.deliver(&rows, &names);
         // A change that is still unread must deliver its values by itself.
@@ -260,7 +261,7 @@ impl Model {
     }
 
     fn play(&mut self) {
-        // Some tables have changes from before strict mode.
+        // Some tables have changes from before their first approval.
         if self.rng.random_bool(0.8) {
             self.approve();
         }

@@ -7,16 +7,15 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::catalog::ColumnInfo;
-use crate::publication::matched::MatchedTable;
+use crate::catalog::{ColumnInfo, TableInfo};
+use crate::config::TableConfig;
 use crate::publication::member::is_sent;
-use crate::rules::past::Column;
+use crate::rules::past::{Column, Past};
 
 /// The most approvals that are kept for a table. A sink that is further behind may need a snapshot.
 const KEPT_APPROVALS: usize = 16;
 
-/// The columns of a table that one `init` has approved for sending, as the setting `strict`
-/// requires.
+/// The columns of a table that one `init` has approved for sending.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Approval {
     /// The approved columns.
@@ -27,16 +26,22 @@ pub(crate) struct Approval {
     /// The highest column number that the table had used. A stored record may lack it.
     #[serde(default)]
     pub(super) last_number: i16,
+    /// The names in the rule's `columns`, `hash` and `key`. A stored record may lack them.
+    #[serde(default)]
+    pub(super) named: Option<BTreeSet<String>>,
 }
 
 /// The recent approvals of a table, oldest first, each with the LSN at which the log then ended.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Approvals {
     pub(crate) all: Vec<(u64, Approval)>,
-    /// The columns for whose approval a sink has waited. Relays store them in a separate row of
+    /// The unapproved columns that a sink has left out. Relays store them in a separate row of
     /// `change_setup`.
     #[serde(skip)]
     pub(crate) refused: BTreeSet<Column>,
+    /// Whether the approval was made in the database of which this one is a restored dump.
+    #[serde(skip)]
+    pub(crate) is_restored: bool,
 }
 
 /// The approvals that bear on one change.
@@ -44,39 +49,65 @@ pub(super) struct RelevantApprovals<'a> {
     /// The last approval before the change, unless the change is older than all that are kept.
     pub(super) before: Option<&'a Approval>,
     /// That approval and all later ones, oldest first. A later approval counts, because a sink
-    /// waits at a change until its columns are approved.
+    /// may be behind.
     pub(super) since: Vec<&'a Approval>,
 }
 
 impl Approval {
     /// Approves the columns that the table's `[[source.table]]` rule sends now.
-    pub(crate) fn new(MatchedTable { info, chosen, key, .. }: &MatchedTable) -> Self {
-        let rule = &chosen.rule;
-        let sent = info.columns.iter().filter(|ColumnInfo { name, number, .. }| {
-            key.contains(name)
-                || is_sent(info, rule, name)
-                    && !chosen.history.past.is_renamed((*number, name), rule)
-        });
+    pub(crate) fn new(info: &TableInfo, rule: &TableConfig, past: &Past) -> Self {
+        let is_wanted = |ColumnInfo { name, number, .. }: &ColumnInfo| {
+            info.is_key(name)
+                || is_sent(info, rule, name) && !past.is_renamed((*number, name), rule)
+        };
+        let named = rule.columns.iter().chain(&rule.hash).chain(&rule.key).cloned().collect();
+        Self { named: Some(named), ..Self::select(info, is_wanted) }
+    }
+
+    /// Approves the columns of a partition that are approved in its partitioned table, `root`. The
+    /// two have the same names, but other numbers.
+    pub(crate) fn inherit(partition: &TableInfo, root: &TableInfo, approvals: &Approvals) -> Self {
+        let numbers = approvals.list_numbers();
+        Self::select(partition, |column| {
+            root.find_column(&column.name).is_some_and(|own| numbers.contains(&own.number))
+        })
+    }
+
+    fn select(info: &TableInfo, is_approved: impl Fn(&ColumnInfo) -> bool) -> Self {
         let logged = info.columns.iter().filter(|one| one.is_published || one.generated.is_empty());
         let describe = |column: &ColumnInfo| (column.number, column.name.clone());
         Self {
-            columns: sent.map(describe).collect(),
+            columns: info.columns.iter().filter(|it| is_approved(it)).map(describe).collect(),
             shape: logged.map(describe).collect(),
             last_number: info.last_number,
+            named: None,
         }
     }
 
-    /// Returns the names of this approval's columns that the latest of the `old` approvals lacks.
-    pub(crate) fn list_new(&self, old: &Approvals) -> Vec<String> {
-        let is_new =
-            |column: &&Column| old.latest().is_none_or(|old| !old.columns.contains(column));
-        self.columns.iter().filter(is_new).map(|(_, name)| name.clone()).collect()
+    /// Keeps only the columns that the `old` approvals have, under any name, and those that the
+    /// rule did not name then and names now.
+    pub(crate) fn keep_known(mut self, old: &Approvals) -> Self {
+        let (numbers, before) = (old.list_numbers(), old.latest().and_then(|it| it.named.as_ref()));
+        let lists = self.named.as_ref().zip(before);
+        self.columns.retain(|(number, name)| {
+            numbers.contains(number)
+                || lists.is_some_and(|(now, before)| now.contains(name) && !before.contains(name))
+        });
+        self
     }
 
-    /// Returns the name under which the column is approved, or `None` if it is not approved.
-    pub(super) fn find_approved_name(&self, number: i16) -> Option<&str> {
-        let (found, name) = self.columns.range((number, String::new())..).next()?;
-        (*found == number).then_some(name)
+    /// Returns the names of this approval's columns that are not among the approved `numbers`.
+    pub(crate) fn list_new(&self, numbers: &BTreeSet<i16>) -> Vec<String> {
+        let new = self.columns.iter().filter(|(number, _)| !numbers.contains(number));
+        new.map(|(_, name)| name.clone()).collect()
+    }
+
+    pub(crate) fn list_numbers(&self) -> BTreeSet<i16> {
+        self.columns.iter().map(|(number, _)| *number).collect()
+    }
+
+    fn has(&self, number: i16) -> bool {
+        self.columns.range((number, String::new())..).next().is_some_and(|it| it.0 == number)
     }
 
     /// Returns whether `shape` has the column.
@@ -100,10 +131,32 @@ impl Approvals {
         self.all.last().map(|(_, approval)| approval)
     }
 
+    /// Returns the columns that are approved now.
+    pub(crate) fn list_numbers(&self) -> BTreeSet<i16> {
+        self.latest().map(Approval::list_numbers).unwrap_or_default()
+    }
+
+    /// Transfers the latest approval to the table after a dump and restore, which can renumber the
+    /// columns. A dump has only their names, so nothing is approved if any of those has changed.
+    pub(crate) fn carry(&self, restored: &[Column]) -> Self {
+        let has_same_names = |old: &&Approval| {
+            old.shape.iter().map(|(_, name)| name).eq(restored.iter().map(|(_, name)| name))
+        };
+        let Some(old) = self.latest().filter(has_same_names) else { return Self::default() };
+        let approved = old.shape.iter().zip(restored).filter(|(before, _)| old.has(before.0));
+        let new = Approval {
+            columns: approved.map(|(_, column)| column.clone()).collect(),
+            shape: restored.to_vec(),
+            last_number: 0,
+            named: old.named.clone(),
+        };
+        Self { all: vec![(0, new)], is_restored: true, ..Self::default() }
+    }
+
     /// Returns these approvals with `new` added, or `None` if the latest approval equals `new`.
     pub(crate) fn add(&self, at: u64, new: Approval) -> Option<Self> {
         let kept = &self.all[self.all.len().saturating_sub(KEPT_APPROVALS - 1)..];
-        let is_new = self.latest() != Some(&new);
+        let is_new = self.is_restored || self.latest() != Some(&new);
         is_new.then(|| Self { all: [kept, &[(at, new)]].concat(), ..Self::default() })
     }
 
@@ -122,7 +175,7 @@ impl RelevantApprovals<'_> {
     /// person hides later is withheld from earlier changes too.
     pub(super) fn is_approved(&self, number: i16) -> bool {
         for approval in self.since.iter().rev() {
-            if approval.find_approved_name(number).is_some() {
+            if approval.has(number) {
                 return true;
             }
             if approval.has_in_shape(number) {
@@ -130,10 +183,5 @@ impl RelevantApprovals<'_> {
             }
         }
         false
-    }
-
-    /// Returns whether any of the approvals has the column under this name.
-    pub(super) fn is_approved_as(&self, number: i16, name: &str) -> bool {
-        self.since.iter().any(|approval| approval.find_approved_name(number) == Some(name))
     }
 }

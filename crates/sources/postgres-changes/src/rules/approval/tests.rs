@@ -18,6 +18,7 @@ fn approve(names: &str) -> Approval {
         columns: number(names).into_iter().filter(|(_, name)| name != "secret").collect(),
         shape: number(names),
         last_number: count(names),
+        named: None,
     }
 }
 
@@ -46,10 +47,8 @@ fn judge(tables: [&str; 3], present: Option<&PresentTable>) -> (String, bool) {
     let names = Vec::from_iter(logged.split(' '));
     let wanted = Vec::from_iter(logged.split(' ').filter(|name| *name != "secret"));
     let change = Change { names: &names, wanted: &wanted, hashed: &[], commit: 20 };
-    match decide(&Approvals { all, ..Approvals::default() }, &change, present) {
-        Decision::Send { names, needs_snapshot } => (names.join(" "), needs_snapshot),
-        Decision::Wait(columns) => panic!("the sink waits for {columns:?}"),
-    }
+    let decision = decide(&Approvals { all, ..Approvals::default() }, &change, present);
+    (decision.names.join(" "), decision.needs_snapshot)
 }
 
 fn select(before: &str, logged: &str, after: &str, exists: bool) -> String {
@@ -71,7 +70,8 @@ fn ordinary_migrations_cost_no_approved_value() {
     assert_eq!(select("id a secret", "id a secret", "id _ _", true), "id a");
     assert_eq!(select("id a b", "id b", "id _ a", true), "id b");
     assert_eq!(select("old id", "old id", "_ key", true), "old id");
-    assert_eq!(select("id a", "id a a_new", "id _ a", true), "id a");
+    assert_eq!(select("id a", "id a a_new", "id _ a", true), "id a a_new");
+    assert_eq!(select("id", "id x y", "id y x", true), "id x y");
     assert_eq!(select("id a", "id a", "id _ a", true), "id a");
 }
 
@@ -80,7 +80,6 @@ fn a_column_that_only_had_an_approved_name_is_left_out() {
     assert_eq!(select("id", "id extra", "id _ extra", true), "id");
     assert_eq!(select("id a secret b", "id a b", "id _ _ b", true), "id b");
     assert_eq!(select("id a", "id a", "id _ _", true), "id");
-    assert_eq!(select("id", "id x y", "id y x", true), "id");
     assert_eq!(select("id a", "id a secret", "id a", false), "id a");
     assert_eq!(select("id secret a", "id a other", "id _ a", true), "id");
     assert_eq!(select("id secret a", "id a secret", "id _ a", true), "id");
@@ -128,24 +127,35 @@ fn a_new_column_list_costs_no_value_of_earlier_or_later_changes() {
 }
 
 #[test]
-fn the_sink_waits_for_a_column_that_has_taken_an_approved_name() {
-    let approvals = Approvals { all: vec![(10, approve("id a"))], ..Approvals::default() };
-    let change = Change { names: &["id", "a"], wanted: &["id", "a"], hashed: &[], commit: 20 };
-    let decision = decide(&approvals, &change, Some(&to_present("id _ a")));
-    assert_eq!(decision, Decision::Wait(BTreeSet::from([(3, "a".to_owned())])));
+fn an_unapproved_column_is_left_out_and_costs_a_snapshot_only_if_the_log_leaves_a_doubt() {
+    let approvals = Approvals { all: vec![(10, approve("id a b"))], ..Approvals::default() };
+    for (logged, present, sent, needs_snapshot) in [
+        ("id a b new", "id a b new", "id a b", false),
+        ("id a b", "id a _ b", "id a", false),
+        ("id b new", "id _ b new", "id b", true),
+        ("id renamed b", "id renamed b", "id renamed b", false),
+    ] {
+        let names = Vec::from_iter(logged.split(' '));
+        let change = Change { names: &names, wanted: &names, hashed: &[], commit: 20 };
+        let decision = decide(&approvals, &change, Some(&to_present(present)));
+        assert_eq!((&*decision.names.join(" "), decision.needs_snapshot), (sent, needs_snapshot));
+    }
 }
 
 #[test]
-fn the_sink_waits_for_a_new_column_instead_of_losing_a_dropped_ones_value() {
-    let approvals = Approvals { all: vec![(10, approve("id fax"))], ..Approvals::default() };
-    let change = Change { names: &["id", "fax"], wanted: &["id", "fax"], hashed: &[], commit: 20 };
-    let ask = |present| decide(&approvals, &change, Some(&to_present(present)));
-    let send = |names: &[&str], needs_snapshot| Decision::Send {
-        names: names.iter().map(ToString::to_string).collect(),
-        needs_snapshot,
-    };
-    assert_eq!(ask("id _ email"), Decision::Wait(BTreeSet::from([(3, "email".to_owned())])));
-    // No approval is needed if the new column can't have held the value, or would not help.
-    assert_eq!(ask("id fax email"), send(&["id", "fax"], false));
-    assert_eq!(ask("id _ secret"), send(&["id"], true));
+fn a_later_init_adds_only_what_the_rule_newly_names() {
+    let name = |names: &str| Some(names.split(' ').map(str::to_owned).collect());
+    let old = Approval { named: name("id a"), ..approve("id a") };
+    let old = Approvals { all: vec![(10, old)], ..Approvals::default() };
+    let new = Approval { named: name("id a b"), ..approve("id renamed a b c") };
+    assert_eq!(new.keep_known(&old).list_numbers(), BTreeSet::from([1, 2, 4]));
+}
+
+#[test]
+fn a_dump_keeps_an_approval_only_if_the_table_has_the_same_names() {
+    let old = Approvals { all: vec![(10, approve("_ id secret a"))], ..Approvals::default() };
+    assert_eq!(old.carry(&number("id secret a")).list_numbers(), BTreeSet::from([1, 3]));
+    for names in ["id a secret", "id secret a new", "id a"] {
+        assert!(old.carry(&number(names)).is_empty(), "{names}");
+    }
 }

@@ -76,11 +76,21 @@ impl Stream<'_> {
         let rule = self.builder.find_member_rule(&self.tables.states, member).map(Cow::into_owned);
         if let (Some(old), Some(rule)) = (&state.metadata, rule) {
             let key = state.schema.as_ref().map(|schema| schema.key.clone()).unwrap_or_default();
+            let mut unsent = list_unsent(&rule, [old, &new], &key);
+            // A partition's columns have other numbers than those that were approved.
+            let is_own = rule.filter.is_none() && member.name == member.root;
+            let now = self.builder.list_approved(id);
+            for (table, approved) in [(old, &state.approved), (&new, &now)] {
+                let is_waiting =
+                    |at| is_own && approved.as_ref().is_some_and(|it| !it.contains(at));
+                let waiting = table.columns.iter().filter(|(number, _)| is_waiting(*number));
+                unsent.extend(waiting.map(|(_, column)| column.name.clone()));
+            }
             let mut comparison = Comparison {
                 id,
                 old,
                 new: &new,
-                unsent: list_unsent(&rule, [old, &new], &key),
+                unsent,
                 key,
                 was_truncated: state.was_truncated,
                 contents: BTreeMap::new(),

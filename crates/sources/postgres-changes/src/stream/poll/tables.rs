@@ -15,6 +15,7 @@ use crate::catalog::metadata::Overview;
 use crate::config::SnapshotMode;
 use crate::rules::guard::RuleView;
 use crate::stream::Stream;
+use crate::stream::builder::Omission;
 
 impl Stream<'_> {
     /// Updates the state of each published table that has a `[[source.table]]` rule. Returns those
@@ -151,6 +152,27 @@ impl Stream<'_> {
             }
             if remedy == Remedy::Snapshot {
                 self.snapshots.restart(member.id, state, false);
+            }
+            self.save(member.id);
+        }
+    }
+
+    /// Records each table's approved columns. The consumer's copy lacks those that are new.
+    pub(super) fn follow_approvals(&mut self, captured: &[PublishedTable]) {
+        for member in captured {
+            let now = self.builder.list_approved(member.id);
+            let state = self.tables.state_mut(member.id);
+            if state.approved == now {
+                continue;
+            }
+            let count = state.metadata.as_ref().map_or(0, |table| table.columns.len());
+            let has_more = state.approved.as_ref().is_some_and(|before| {
+                now.as_ref().map_or(count > before.len(), |now| !now.is_subset(before))
+            });
+            state.approved = now;
+            if has_more {
+                let Self { tables, snapshots, pages, .. } = self;
+                tables.read_incomplete(member.id, Omission::Values, snapshots, pages);
             }
             self.save(member.id);
         }

@@ -91,8 +91,8 @@ impl ChunkReader<'_> {
                 .with_remedy("run postrider init"));
         }
         let table = self.builder.build_from_catalog(self.states, &info).await?;
-        let table =
-            table.ok_or_else(|| Error::transient("no [[source.table]] matches the table"))?;
+        let problem = "no [[source.table]] matches the table, or nobody has approved its key";
+        let table = table.ok_or_else(|| Error::transient(problem))?;
         let state = self.states.get(&info.id).cloned().unwrap_or_default();
         // The snapshot and the single rows take turns, so that neither holds up the other.
         let schedule = self.snapshots.schedule_mut(info.id);

@@ -72,8 +72,6 @@ struct Schedule {
     fixture: Fixture,
     application: Application,
     consumer: TestConsumer,
-    /// The entry that the source has.
-    entry: TableConfig,
     has_find_deletes: bool,
     replica: Replica,
     /// What has happened, for the message of a failure.
@@ -88,12 +86,12 @@ impl Schedule {
         let fixture = Fixture::with(Options::new(version), &format!("{LOCK_TIMEOUT}; {sql}")).await;
         let has_find_deletes = rng.random_bool(0.3);
         let entry = application.to_entry().find_deletes(has_find_deletes);
-        let config = configure([entry.clone()]).hash_secret(HASH_SECRET);
+        let config = configure([entry]).hash_secret(HASH_SECRET);
         let config = config.snapshot_on_schema_change(true).table_events(true);
         let consumer = fixture.start(config).await;
         let replica = Replica::default();
         let history = vec![sql];
-        Self { rng, fixture, application, consumer, entry, has_find_deletes, replica, history }
+        Self { rng, fixture, application, consumer, has_find_deletes, replica, history }
     }
 
     async fn execute(&mut self, sql: String) {
@@ -127,15 +125,12 @@ impl Schedule {
         }
     }
 
-    /// Does what an operator does after a migration of the columns that the entry names.
+    /// Does what an operator does after a migration: corrects the entry, and approves the table.
     async fn correct_entry(&mut self) {
         let entry = self.application.to_entry().find_deletes(self.has_find_deletes);
-        if entry != self.entry {
-            self.history.push(format!("-- init and reload with {entry:?}"));
-            self.consumer.source.set_tables(TableConfigs(vec![entry.clone()])).unwrap();
-            self.consumer.source.prepare().await.expect("init works");
-            self.entry = entry;
-        }
+        self.history.push(format!("-- init and reload with {entry:?}"));
+        self.consumer.source.set_tables(TableConfigs(vec![entry])).unwrap();
+        approve_all(&self.consumer.source).await;
     }
 
     async fn migrate(&mut self) {

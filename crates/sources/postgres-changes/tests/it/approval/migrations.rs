@@ -1,4 +1,4 @@
-//! Random migrations in strict mode, which try to get private values past the approval.
+//! Random migrations with default settings, which try to get private values past the approval.
 //!
 //! Invariant: no private value is in any event, and once a person has approved what is public, the
 //! copy equals the table. `POSTRIDER_MIGRATION_SEED` is the first seed, and
@@ -51,8 +51,6 @@ fn configure_for(hidden: Vec<String>, others: &[String]) -> ChangesConfig {
     configure([TableConfig::new("public.*").hide(hidden)])
         .exclude(Vec::from_iter(exclude.chain(["public.vault".to_owned()])))
         .snapshot(SnapshotMode::WhenNeeded)
-        .snapshot_on_schema_change(true)
-        .strict(true)
 }
 
 impl Schedule {
@@ -159,7 +157,7 @@ impl Schedule {
         .await;
     }
 
-    /// Reads for so long. An error is no failure: the sink may wait for an approval.
+    /// Reads for so long. An error is no failure: the sink may wait for the right file.
     async fn consume(&mut self, time: Duration) {
         let end = Instant::now() + time;
         while let Ok(read) = timeout_at(end, self.consumer.read()).await {
@@ -190,15 +188,27 @@ impl Schedule {
         self.history.push(format!("-- run --init: {result:?}"));
     }
 
-    /// A person hides what is private, and runs `init`.
+    /// A person hides what is private, and approves the rest.
     async fn approve(&mut self) {
         self.unapproved.clear();
         let hidden = self.columns.iter().filter(|(_, is_private)| *is_private);
         self.config = configure_for(hidden.map(|(name, _)| name.clone()).collect(), &self.others);
         self.history.push(format!("-- init with {:?}", self.config.tables.0[0].hide));
         self.restart(self.config.clone()).await;
-        self.consumer.source.prepare().await.expect("init works");
+        approve_all(&self.consumer.source).await;
         self.consumer.source.repair_copy().await.expect("init repairs a copy");
+    }
+
+    /// A pipeline runs `init` or `reload` with the unchanged file, which may no longer fit.
+    async fn deploy(&mut self, is_reload: bool) {
+        self.restart(self.config.clone()).await;
+        let source = &self.consumer.source;
+        let result = if is_reload {
+            source.replace_tables(self.config.tables.clone()).await
+        } else {
+            source.prepare().await
+        };
+        self.history.push(format!("-- a pipeline, with is_reload = {is_reload}: {result:?}"));
     }
 
     async fn restore(&mut self) {
@@ -230,10 +240,11 @@ impl Schedule {
             match self.rng.random_range(0..20) {
                 0..3 => self.approve().await,
                 3..6 => self.restart(self.config.clone()).await,
-                6 => self.restart(self.config.clone().strict(false)).await,
+                6 => self.restart(configure([TableConfig::new("public.*")])).await,
                 7 => self.restore().await,
                 8..14 => self.consume(Duration::from_millis(100)).await,
                 14 => self.consume(Duration::from_millis(1_200)).await,
+                step @ 15..18 => self.deploy(step == 15).await,
                 _ => {}
             }
         }

@@ -1,18 +1,19 @@
-//! Applies the setting `strict` to a table that was built: it reads what the rule in
+//! Removes from a table that was built what nobody has approved: it reads what the rule in
 //! `rules/approval.rs` needs, and carries out the rule's decision.
 //!
 //! Invariant: the table that is returned writes only values which that rule has selected.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use postrider_core::{Error, Result};
+use postrider_core::Result;
 use postrider_postgres_session::{Param, ReadCell};
 use tokio_postgres::types::Type;
 
-use super::{Description, Origin, TableBuilder};
-use crate::catalog::history::{self, RefusedColumns};
+use super::{BuiltTable, Description, Origin, TableBuilder};
+use crate::catalog::history::{self, RefusedColumns, TableHistory};
 use crate::catalog::{ColumnInfo, TableInfo};
-use crate::rules::approval::{self, Approvals, Change, Decision, PresentTable};
+use crate::rules::approval::{self, Approval, Approvals, Change, Decision, PresentTable, opening};
 use crate::rules::past::Column;
 use crate::table::former_columns::TablePast;
 use crate::table::{Table, Visibility};
@@ -26,7 +27,7 @@ const SETTLED_COLUMNS: &str = "SELECT a.attnum, a.attname::text
     WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped
         AND s.catalog_xmin IS NOT NULL AND age(a.xmin) NOT BETWEEN 0 AND age(s.catalog_xmin)";
 
-/// What strict mode leaves out of a table's changes, so that the table must be read again.
+/// What is left out of a table's changes, so that the table must be read again.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::stream) enum Omission {
     Values,
@@ -35,20 +36,16 @@ pub(in crate::stream) enum Omission {
 }
 
 impl TableBuilder {
-    /// Returns the table without the columns that may be unapproved, or `None` if no change can be
-    /// sent without them. It also returns what a snapshot must make up for.
-    ///
-    /// # Errors
-    /// `Permanent` if the table has a column now that a person has yet to approve.
+    /// Returns the table without the columns that may be unapproved, or no table if no change can
+    /// be sent without them. It also returns what a snapshot must make up for.
     pub(super) async fn keep_approved(
         &self,
         table: Table,
         description: Description<'_>,
-        past: &TablePast,
-    ) -> Result<(Option<Table>, Option<Omission>)> {
+        (history, past): (&TableHistory, &TablePast),
+    ) -> Result<BuiltTable> {
         let Description { relation, current, origin } = description;
-        // Read the approvals again, because `init` may have added one since the last catalog poll.
-        let approvals = self.load_history(table.id).await?.approvals;
+        let approvals = self.inherit_approval(table.id, history).await?;
         let present = self.read_present(description, &table, past).await?;
         let names = Vec::from_iter(relation.columns.iter().map(|column| column.name.as_str()));
         let sent = table.columns.iter().filter(|one| one.visibility != Visibility::Hidden);
@@ -60,32 +57,47 @@ impl TableBuilder {
             Origin::Catalog => u64::MAX,
         };
         let change = Change { names: &names, wanted: &wanted, hashed: &hashed, commit };
-        let (approved, needs_snapshot) =
-            match approval::decide(&approvals, &change, present.as_ref()) {
-                Decision::Send { names, needs_snapshot } => (names, needs_snapshot),
-                Decision::Wait(columns) => {
-                    self.record_refused(table.id, &columns, &approvals).await?;
-                    return Err(describe_wait(description, columns));
-                }
-            };
+        let Decision { names: approved, needs_snapshot } =
+            approval::decide(&approvals, &change, present.as_ref());
         if approved.len() == wanted.len() && !needs_snapshot {
-            return Ok((Some(table), None));
+            return Ok(BuiltTable { table: Some(Arc::new(table)), ..BuiltTable::default() });
         }
-        tracing::warn!(
-            event = "changes_columns_unapproved",
-            sink = %self.consumer, table = table.schema.name,
-            "earlier changes have columns that were dropped or renamed; strict mode leaves them out"
-        );
+        if let (Origin::Log { .. }, Some(present)) = (origin, &present) {
+            self.record_refused(table.id, &present.list_unapproved(&approvals), &approvals).await?;
+            tracing::warn!(
+                event = "changes_columns_unapproved",
+                sink = %self.consumer, table = table.schema.name,
+                "values are left out, because they may belong to a column that nobody has approved"
+            );
+        }
         let (table, omission) = if !table.schema.key.iter().all(|name| approved.contains(name)) {
             (None, Some(Omission::Changes))
         } else if approved.is_empty() {
             (None, Some(Omission::Values))
         } else {
             let narrowed = self.narrow(table, approved, description, past).await?;
-            (Some(narrowed), needs_snapshot.then_some(Omission::Values))
+            (Some(Arc::new(narrowed)), needs_snapshot.then_some(Omission::Values))
         };
         // A dropped table can't be read again.
-        Ok((table, if current.is_some() { omission } else { None }))
+        let omission = omission.filter(|_| current.is_some());
+        Ok(BuiltTable { table, omission, is_in_doubt: needs_snapshot })
+    }
+
+    /// Returns the table's approvals. A partition that is sent under its own name first gets those
+    /// of its partitioned table, and keeps them for its last changes if it is detached or dropped.
+    async fn inherit_approval(&self, id: u32, history: &TableHistory) -> Result<Approvals> {
+        let (own, store) = (&history.approvals, &self.shared.store);
+        let Some((root, approvals)) = &history.root else { return Ok(own.clone()) };
+        // One statement reads both, so that no rename comes between them.
+        let both = self.shared.describe(&[id, *root]).await?;
+        let find = |id| both.iter().find(|info| info.id == id);
+        let Some((partition, root)) = find(id).zip(find(*root)) else { return Ok(own.clone()) };
+        let at = opening::read_log_end(store.connections()).await?;
+        let Some(new) = own.add(at, Approval::inherit(partition, root, approvals)) else {
+            return Ok(own.clone());
+        };
+        history::store(store.connections(), store.names(), "approved", &[(id, &new)]).await?;
+        Ok(new)
     }
 
     /// Returns the table as the catalog has it, or `None` if it has been dropped.
@@ -114,7 +126,7 @@ impl TableBuilder {
         Ok(Some(PresentTable::new(info, &table.rule, &settled, protected)))
     }
 
-    /// Stores the columns at which the sink waits. If the table is dropped, nothing else will
+    /// Stores the columns that are left out. If the table is dropped, nothing else will
     /// distinguish them from approved columns of the same names.
     async fn record_refused(
         &self,
@@ -166,10 +178,4 @@ fn list_protected(table: &Table, info: &TableInfo, past: &TablePast) -> BTreeSet
         }
     }
     protected
-}
-
-/// Names the table as it is called now, because that is the name which `init --approve` takes.
-fn describe_wait(description: Description<'_>, columns: BTreeSet<Column>) -> Error {
-    let table = description.current.map(|info| info.name()).unwrap_or_default();
-    approval::refuse(&table, &Vec::from_iter(columns.into_iter().map(|(_, name)| name)))
 }

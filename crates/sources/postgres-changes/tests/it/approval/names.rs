@@ -1,7 +1,5 @@
 //! A protected name moves to another column while the sink is behind.
 
-use serde_json::json;
-
 use super::*;
 
 const TABLE: &str = "CREATE TABLE person (id int PRIMARY KEY, email text, note text)";
@@ -20,7 +18,7 @@ async fn migrate(fixture: &Fixture, consumer: &mut TestConsumer, sql: &str, hash
         fixture.sql.run(statement).await;
     }
     consumer.source.set_tables(configure_hashing(hashed).tables).unwrap();
-    consumer.source.prepare().await.unwrap();
+    approve_all(&consumer.source).await;
 }
 
 #[tokio::test]
@@ -56,7 +54,7 @@ async fn a_column_that_is_taken_out_of_hash_arrives_in_clear_text() {
 
 #[tokio::test]
 async fn ordinary_migrations_beside_a_hashed_column_cost_no_value() {
-    for migration in ["ADD city text", "DROP note", "RENAME note TO remark"] {
+    for migration in ["DROP note", "RENAME note TO remark"] {
         let fixture = Fixture::new(TABLE).await;
         let config = configure_hashing(&["email"]).snapshot(SnapshotMode::Never);
         let mut consumer = fixture.start(config).await;
@@ -104,7 +102,7 @@ async fn a_public_key_whose_name_goes_to_a_private_column_leaves_no_wrong_row_in
             fixture.sql.run(statement).await;
         }
         consumer.source.set_tables(configure([later]).tables).unwrap();
-        consumer.source.prepare().await.unwrap();
+        approve_all(&consumer.source).await;
 
         // A delete with a hashed key would match no row of the copy, so the copy is built anew.
         let events = consumer.take(2).await;
