@@ -2,7 +2,7 @@
 //! into an event.
 
 pub use postrider_source_postgres_changes::{
-    ApplyOn, BigintForm, BinaryHandling, ChangesConfig, DecimalHandling, Envelope, HstoreHandling,
+    BigintForm, BinaryHandling, ChangesConfig, DecimalHandling, Envelope, HstoreHandling,
     IntervalHandling, PartitionName, PostgresChanges, SnapshotMode, TableConfig, TableConfigs,
     TimePrecision,
 };

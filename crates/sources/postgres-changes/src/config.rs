@@ -85,19 +85,6 @@ pub enum PartitionName {
 
 choices!(PartitionName { Root = "root", Leaf = "leaf" });
 
-/// Where a table's `columns`, `hide` and `filter` apply.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[non_exhaustive]
-pub enum ApplyOn {
-    /// In the relay. The publication has all rows and columns.
-    #[default]
-    Relay,
-    /// Also in the publication. The server then refuses some changes of the table's schema.
-    Server,
-}
-
-choices!(ApplyOn { Relay = "relay", Server = "server" });
-
 /// Every change of tables in a PostgreSQL database, read from the server's write-ahead log.
 #[derive(Debug, Clone, Settings)]
 #[non_exhaustive]
@@ -252,9 +239,6 @@ pub struct TableConfig {
     /// Columns that are never sent.
     #[setting(shape = Texts)]
     pub hide: Vec<String>,
-    /// Where `columns`, `hide` and `filter` apply. With `server` the data never leaves the server,
-    /// which then refuses to drop or retype the table's published columns.
-    pub apply_on: ApplyOn,
     /// Columns that are sent as a hash of their text.
     #[setting(shape = Texts)]
     pub hash: Vec<String>,

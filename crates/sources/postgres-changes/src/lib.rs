@@ -65,8 +65,7 @@ mod table;
 mod values;
 
 pub use config::{
-    ApplyOn, BigintForm, ChangesConfig, Envelope, PartitionName, SnapshotMode, TableConfig,
-    TableConfigs,
+    BigintForm, ChangesConfig, Envelope, PartitionName, SnapshotMode, TableConfig, TableConfigs,
 };
 pub use publication::blocked::BlockedTable;
 pub use publication::plan::{Plan, PlannedTable, plan_tables};

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a report only reads, and needs no right beyond a relay's.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use postrider_core::store::Advice;
 use postrider_core::{ConsumerName, Error, ErrorKind, Notice, Result};
@@ -14,16 +14,14 @@ use tokio_postgres::types::Type;
 
 use crate::publication::blocked::{self, BlockedTable};
 use crate::publication::comparison::Scope;
-use crate::publication::matched::{MatchedTable, describe_guess};
 use crate::publication::selection::{UncapturedKind, UncapturedTable};
 use crate::rules::approval;
 use crate::rules::approval::opening::NamedTables;
 use crate::session::checkpoints;
 use crate::session::slot::{Gap, can_resume, can_take_snapshot};
-use crate::session::state::{TableSchema, TableState};
+use crate::session::state::TableState;
 use crate::shared::SharedState;
 use crate::snapshot::rights;
-use crate::table::renames;
 use crate::{catalog, codes, publication};
 
 const SLOTS: &str = "SELECT s.consumer, s.state ->> 'slot' FROM {schema}.change_state AS s
@@ -84,8 +82,6 @@ pub struct SinkReport {
     pub stale_tables: Vec<StaleTable>,
     /// The names of the tables that the sink captures, or has captured.
     captured: BTreeSet<String>,
-    /// The last schema of each table that hides a column as a possibly renamed one, by `oid`.
-    with_suspects: BTreeMap<u32, TableSchema>,
     /// The changes that the sink has missed, if its slot can't resume at the checkpoint.
     gap: Option<Gap>,
     /// Whether the relay replaces missed changes by itself, with a snapshot.
@@ -211,7 +207,6 @@ async fn read_sink(
     let stale = stale.filter(|state| !state.stale.is_empty()).filter_map(|state| {
         Some(StaleTable { table: state.list_names().next()?.clone(), causes: state.stale.clone() })
     });
-    let schemas = stored.tables.iter().filter_map(|(id, state)| Some((*id, state.schema.clone()?)));
     let missed_after = stored.position.filter(|position| !can_resume(&state, *position, system));
     let mode = shared.config.snapshot;
     Ok(SinkReport {
@@ -227,7 +222,6 @@ async fn read_sink(
         snapshots: snapshots.collect(),
         stale_tables: stale.collect(),
         captured: stored.tables.values().flat_map(TableState::list_names).cloned().collect(),
-        with_suspects: schemas.filter(|(_, schema)| !schema.maybe_renamed.is_empty()).collect(),
         consumer,
         slot,
     })
@@ -245,9 +239,7 @@ pub(crate) async fn advise(shared: &SharedState, report: &ChangesReport) -> Resu
             list.push(describe_stale(sink, stale));
         }
     }
-    advise_on_tables(shared, &report.sinks, &mut advice)
-        .await
-        .or_else(|error| note_error(error, &mut advice))?;
+    advise_on_tables(shared, &mut advice).await.or_else(|error| note_error(error, &mut advice))?;
     advice.weaker.extend(advise_on_standby_names(shared.store.connections()).await?);
     let rows =
         shared.store.connections().query("check the server's settings", SETTINGS, &[]).await?;
@@ -342,11 +334,7 @@ fn advise_on_sink(sink: &SinkReport, attention: &mut Vec<Notice>) {
     }
 }
 
-async fn advise_on_tables(
-    shared: &SharedState,
-    sinks: &[SinkReport],
-    advice: &mut Advice,
-) -> Result<()> {
+async fn advise_on_tables(shared: &SharedState, advice: &mut Advice) -> Result<()> {
     publication::check(shared).await?;
     let rules = shared.rules();
     let selection = shared.with_rules(&rules).select(Scope::All).await?;
@@ -366,24 +354,14 @@ async fn advise_on_tables(
             advice.attention.push(notice.prefixed(&prefix));
         }
         advice.weaker.extend(rights::advise(info, &matched.chosen.rule, &matched.key));
-        for note in describe_guesses(&matched, sinks).into_iter().chain(matched.notes) {
-            // The events lack a column or an operation that nobody has left out.
-            let is_loss =
-                [codes::TABLES_SKIPPED, codes::TABLES_UNPUBLISHED].map(Some).contains(&note.code);
+        for note in matched.notes {
+            // The events lack an operation that nobody has left out.
+            let is_loss = note.code == Some(codes::TABLES_UNPUBLISHED);
             let list = if is_loss { &mut advice.attention } else { &mut advice.weaker };
             list.push(note.prefixed(&prefix));
         }
     }
     Ok(())
-}
-
-/// Names each column that a sink does not get, although it may be a public one.
-fn describe_guesses(table: &MatchedTable, sinks: &[SinkReport]) -> Vec<Notice> {
-    let (info, rule) = (&table.info, &table.chosen.rule);
-    let schemas = sinks.iter().filter_map(|sink| sink.with_suspects.get(&info.id));
-    let names = schemas.flat_map(|sent| renames::list_guessed(&info.columns, rule, sent));
-    let describe = |name| describe_guess(&format!("column {name:?} is not sent"));
-    BTreeSet::from_iter(names).into_iter().map(describe).collect()
 }
 
 /// Adds a permanent error to the advice, and passes any other on.

@@ -8,7 +8,7 @@ use crate::catalog::{self, history};
 use crate::config::{TableConfig, TableConfigs};
 use crate::edition::Edition;
 use crate::publication::key_advice::Partitions;
-use crate::publication::matched::{MatchedTable, describe_withheld};
+use crate::publication::matched::MatchedTable;
 use crate::publication::member::{self, PresentMember};
 use crate::publication::selection::{
     self, ChosenTable, UncapturedKind, UncapturedTable, unfit_error,
@@ -51,7 +51,7 @@ impl Selection {
         rules: &TableConfigs,
     ) -> Vec<UncapturedTable> {
         let mut all = self.refused.clone();
-        for table in self.matched.iter().filter(|it| it.present != Some(it.wanted.publication)) {
+        for table in self.matched.iter().filter(|it| it.present != Some(it.wanted)) {
             let problem = match held_back::find_reason(shared, table, rules) {
                 Some(reason) => Notice::new(None, format!("{}: {reason}", held_back::PROBLEM))
                     .with_remedy(held_back::format_remedy(&table.info.name())),
@@ -111,7 +111,6 @@ impl RuleContext<'_> {
         let ids: Vec<u32> = chosen.keys().copied().filter(is_in_scope).collect();
         let tables = catalog::describe(connections, &ids, &config.list_publications()).await?;
         let partitions = Partitions::read(connections, &tables).await?;
-        let withheld = member::list_withheld_by_parents(connections, &chosen, selection).await?;
         for info in tables {
             let Some(chosen) = chosen.remove(&info.id) else { continue };
             let name = info.name();
@@ -120,14 +119,11 @@ impl RuleContext<'_> {
             let lacks_identity = kind == UncapturedKind::Unpublished
                 && !info.has_identity
                 && has_old_rows(&chosen.rule);
-            let mut member = match withheld.get(&info.id) {
-                Some(column) => Err(describe_withheld(column)),
-                None => self.choose_member(info, chosen, selection, &partitions),
-            };
+            let mut member = self.choose_member(info, chosen, selection, &partitions);
             // Checking a filter costs queries, so the frequent, incomplete comparison skips it for
             // a table that is published as wanted.
             if let Ok(one) = &member
-                && (scope == Scope::All || one.present != Some(one.wanted.publication))
+                && (scope == Scope::All || one.present != Some(one.wanted))
                 && let Some(problem) =
                     filter::find_problem(connections, &one.info, &one.chosen.rule).await?
             {

@@ -1,32 +1,24 @@
-//! Decides how one table is published: in which publication, with which columns and which rows.
-
-use std::collections::BTreeSet;
+//! Decides how one table is published: in which publication, and with which limits.
 
 use postrider_core::Notice;
 
 use crate::catalog::TableInfo;
 use crate::codes;
-use crate::config::{ApplyOn, Envelope, PartitionName, TableConfig};
+use crate::config::{Envelope, TableConfig};
 use crate::publication::comparison::Selection;
 use crate::publication::key_advice::{KeyAdvice, Partitions};
-use crate::publication::member::{self, PresentMember, WantedMember, can_publish};
+use crate::publication::member::{PresentMember, can_publish};
 use crate::publication::remedy::advise_full_identity;
 use crate::publication::selection::ChosenTable;
 use crate::shared::RuleContext;
 use crate::table::row_key::has_old_rows;
 
-/// Says how to decide about a column that is hidden on a guess. An edit of a pattern would change
-/// other tables too, and a new entry without the pattern's settings would protect less.
-const GUESS_REMEDY: &str = "in the table's own entry, add it to `hide`, or list all columns to \
-    send in `columns`; if the table has no entry of its own, first copy the matching entry with \
-    its `hash` and all other settings, and put the copy above it; then run postrider init and \
-    postrider reload";
-
 /// One table that the settings match, and how it is published.
 pub(crate) struct MatchedTable {
     pub(crate) info: TableInfo,
     pub(crate) chosen: ChosenTable,
-    pub(super) wanted: WantedMember,
+    /// The index of the right publication: 0 for all operations, 1 for inserts and truncates.
+    pub(super) wanted: usize,
     pub(crate) notes: Vec<Notice>,
     pub(crate) key: Vec<String>,
     /// The index of the table's publication, if the table is in exactly one and that publication
@@ -37,7 +29,7 @@ pub(crate) struct MatchedTable {
 impl MatchedTable {
     /// Returns whether the publications lack the table, or its updates and deletes.
     pub(crate) fn needs_publishing(&self) -> bool {
-        self.info.publication.is_none() || self.present > Some(self.wanted.publication)
+        self.info.publication.is_none() || self.present > Some(self.wanted)
     }
 }
 
@@ -45,7 +37,7 @@ impl RuleContext<'_> {
     /// Returns how a table is to be published, or why it can't be.
     pub(super) fn choose_member(
         &self,
-        mut info: TableInfo,
+        info: TableInfo,
         chosen: ChosenTable,
         selection: &Selection,
         partitions: &Partitions,
@@ -53,64 +45,26 @@ impl RuleContext<'_> {
         let rule = &chosen.rule;
         let version = selection.version;
         let present = selection.list_present(info.id);
-        let has_list = present.iter().any(|one| one.columns.is_some());
-        let has_filter = present.iter().any(|one| one.has_filter);
-        let withheld = member::list_withheld(&info, rule, present, version);
-        let withheld_note = withheld.first().map(|column| describe_withheld(&column.name));
-
-        // 1. Decide what the publication should list.
-        let sent = Vec::from_iter(info.columns.iter().filter(|column| {
-            member::is_sent(&info, rule, &column.name)
-                && !withheld.iter().any(|withheld| withheld.number == column.number)
-        }));
-        let is_on_server = rule.apply_on == ApplyOn::Server;
-        let needs_list = is_on_server || !withheld.is_empty();
-        let can_list = self.can_list_columns(&info, version);
-        let is_listed = can_list && needs_list && sent.len() < info.columns.len();
-        let publishable = sent.iter().filter(|column| can_publish(&column.generated, version));
-        let sent: BTreeSet<i16> = publishable.map(|column| column.number).collect();
-        let wanted = WantedMember {
-            publication: if info.has_identity && has_old_rows(rule) { 0 } else { 1 },
-            columns: is_listed.then(|| sent.clone()),
-            filter: choose_server_filter(rule, selection, has_filter),
-        };
-        if is_listed && wanted.publication == 0 {
-            info.partial_publication.get_or_insert_with(|| self.config.publication.clone());
-        }
-
-        // 2. Refuse a table that can't be published in that way.
+        let wanted = if info.has_identity && has_old_rows(rule) { 0 } else { 1 };
         let keys =
             KeyAdvice::new(&info, rule, (self.config, &selection.edition, version), partitions);
         if let Some(problem) = find_problem(&info, rule, version, &keys) {
             return Err(problem);
         }
-        if !can_list && let Some(problem) = withheld_note {
-            return Err(problem);
-        }
-        let is_unchanged = matches!(present, [one] if one.publication == wanted.publication)
-            && has_list == is_listed
-            && has_filter == wanted.filter.is_some();
+        let has_leftover = present.iter().any(PresentMember::has_list_or_filter);
+        let is_unchanged = matches!(present, [one] if one.publication == wanted) && !has_leftover;
         if !is_unchanged && !chosen.is_owned {
             return Err(describe_owner(&info));
         }
-
-        // 3. Say what limits the table has.
         let mut notes = self.list_all_notes(&info, rule, version, &keys);
-        notes.extend(withheld_note);
-        if is_on_server {
-            notes.extend(wanted.describe_widened(present));
-        }
-        notes.extend(describe_server_form(&wanted, rule, selection, (has_list, has_filter)));
-        let present = find_sufficient_publication(present, &sent, &wanted, &chosen, selection);
+        notes.extend(has_leftover.then(describe_leftover));
+        // After the filters have moved to the relay, no row filter is one of ours.
+        let filter = rule.filter.as_ref().filter(|_| !selection.has_relay_filters());
+        let present = match present {
+            [one] if !one.is_narrower(&info, &chosen, filter, version) => Some(one.publication),
+            _ => None,
+        };
         Ok(MatchedTable { key: keys.key, info, chosen, wanted, notes, present })
-    }
-
-    /// Returns whether a publication can have a column list for the table. The server refuses
-    /// updates of a table that has both a column list and a full replica identity.
-    fn can_list_columns(&self, info: &TableInfo, version: i32) -> bool {
-        let is_sent_by_partition =
-            info.is_partitioned && self.config.partition_name == PartitionName::Leaf;
-        version >= 150_000 && !info.is_full && !is_sent_by_partition
     }
 
     fn list_all_notes(
@@ -128,43 +82,6 @@ impl RuleContext<'_> {
     }
 }
 
-/// Returns the row filter that the publication should have. `has_filter` says whether it has one.
-/// In edition 1, filters apply on the server unless they have moved to the relay already.
-fn choose_server_filter(
-    rule: &TableConfig,
-    selection: &Selection,
-    has_filter: bool,
-) -> Option<String> {
-    let is_default = selection.edition.is_first() && selection.version >= 150_000;
-    let stays = is_default && (has_filter || !selection.has_relay_filters());
-    if rule.apply_on == ApplyOn::Server || stays { rule.filter.clone() } else { None }
-}
-
-/// Returns `MatchedTable::present`. `sent` has the numbers of the columns that the rule sends.
-fn find_sufficient_publication(
-    present: &[PresentMember],
-    sent: &BTreeSet<i16>,
-    wanted: &WantedMember,
-    chosen: &ChosenTable,
-    selection: &Selection,
-) -> Option<usize> {
-    let [member] = present else { return None };
-    // After the filters have moved to the relay, a row filter that is not wanted is a leftover.
-    let can_have_filter = wanted.filter.is_some() || !selection.has_relay_filters();
-    let filter = if can_have_filter { chosen.rule.filter.as_ref() } else { None };
-    (!member.is_narrower(sent, filter, &chosen.history)).then_some(member.publication)
-}
-
-/// Says why a column is hidden on a guess. `effect` names the column, and says what happens to it.
-pub(crate) fn describe_guess(effect: &str) -> Notice {
-    let problem = format!("{effect}, because it may be a hidden or hashed column under a new name");
-    codes::TABLES_SKIPPED.notice(problem).with_remedy(GUESS_REMEDY)
-}
-
-pub(super) fn describe_withheld(column: &str) -> Notice {
-    describe_guess(&format!("the publication keeps column {column:?} back"))
-}
-
 fn describe_owner(info: &TableInfo) -> Notice {
     Notice::new(None, "another role owns it").with_remedy(format!(
         "run postrider init as a member of the role that owns {}; if that role does not own \
@@ -173,37 +90,14 @@ fn describe_owner(info: &TableInfo) -> Notice {
     ))
 }
 
-/// Returns a notice about the cost of a column list or row filter on the server. `had` says whether
-/// the table has a column list, and whether it has a row filter, before `init`.
-fn describe_server_form(
-    wanted: &WantedMember,
-    rule: &TableConfig,
-    selection: &Selection,
-    had: (bool, bool),
-) -> Option<Notice> {
-    let wants_either = wanted.columns.is_some() || wanted.filter.is_some();
-    if !wants_either && had == (false, false) {
-        return None;
-    }
-    let step = if !wants_either {
-        "run postrider init to apply the settings in the relay instead"
-    } else if rule.apply_on == ApplyOn::Server {
-        "after you add a column, run postrider init. With apply_on = \"relay\" none of this applies"
-    } else if wanted.filter.is_some() && selection.edition.is_first() {
-        "the filter stays in edition 1; set edition = 2 and run postrider init to apply it in the \
-         relay"
-    } else {
-        "it stays while it keeps a column back"
-    };
-    Some(
-        codes::TABLES_LIMITS
-            .notice(
-                "with a column list or row filter in the publication, the server refuses to drop \
-                 or retype the columns in it, DROP COLUMN … CASCADE ends the table's capture, and \
-                 another replica identity can make updates fail",
-            )
-            .with_remedy(step),
-    )
+fn describe_leftover() -> Notice {
+    codes::TABLES_LIMITS
+        .notice(
+            "with a column list or row filter in the publication, the server refuses to drop or \
+             retype the columns in it, DROP COLUMN … CASCADE ends the table's capture, and another \
+             replica identity can make updates fail",
+        )
+        .with_remedy("run postrider init to apply the settings in the relay instead")
 }
 
 /// Returns why the table can't be published under the rule, with the remedy.
@@ -243,8 +137,6 @@ fn find_problem(
             ),
         )
         .with_remedy("choose another replica identity")
-    } else if rule.filter.is_some() && rule.apply_on == ApplyOn::Server && version < 150_000 {
-        Notice::new(None, "a filter on the server needs PostgreSQL 15")
     } else if has_old_rows(rule) && !info.has_identity && info.publication.is_none() {
         // A published table is not refused, because `init` must move it to the publication of
         // inserts. Until then the application's updates fail.

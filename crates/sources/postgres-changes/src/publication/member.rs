@@ -1,12 +1,12 @@
 //! Plans the statements that change how one table is published.
 //!
 //! Invariant: a table leaves and enters the publications in one transaction, so no change is
-//! missed. A column that the publication's column list leaves out is not added while it may be a
-//! column in `hide` under a new name.
+//! missed. It enters with all its rows and columns, because a column list or a row filter makes the
+//! server refuse migrations. One that a release has left, or a person has made, is removed.
 
 use std::collections::{BTreeSet, HashMap};
 
-use postrider_core::{Error, Notice, Result};
+use postrider_core::{Error, Result};
 use postrider_postgres_connect::error::{code_of, failed};
 use postrider_postgres_session::{
     Connections, Param, ReadCell, only_row, query_rows, quote_identifier, quote_literal,
@@ -14,10 +14,10 @@ use postrider_postgres_session::{
 use serde::Deserialize;
 use tokio_postgres::types::Type;
 
-use crate::catalog::history::{MemberRecord, TableHistory};
-use crate::catalog::{self, ColumnInfo, TableInfo, parse_row};
+use crate::catalog::history::MemberRecord;
+use crate::catalog::{TableInfo, parse_row};
 use crate::config::TableConfig;
-use crate::publication::comparison::Selection;
+use crate::publication::matched::MatchedTable;
 use crate::publication::script::{self, TableChange};
 use crate::publication::selection::ChosenTable;
 use crate::shared::RuleContext;
@@ -48,64 +48,49 @@ pub(crate) struct PresentMember {
     pub(crate) has_filter: bool,
 }
 
-/// How a publication should list a table.
-pub(crate) struct WantedMember {
-    /// The publication's index: 0 for all operations, 1 for inserts and truncates.
-    pub(crate) publication: usize,
-    pub(crate) columns: Option<BTreeSet<i16>>,
-    pub(crate) filter: Option<String>,
-}
-
 impl PresentMember {
     pub(crate) fn is_limited(&self) -> bool {
-        self.publication > 0 || self.columns.is_some() || self.has_filter
+        self.publication > 0 || self.has_list_or_filter()
     }
 
-    /// Returns whether the publication lacks one of the columns `sent`, or has a row filter other
+    pub(crate) fn has_list_or_filter(&self) -> bool {
+        self.columns.is_some() || self.has_filter
+    }
+
+    /// Returns whether a column list leaves out this column.
+    pub(crate) fn lacks(&self, number: i16) -> bool {
+        self.columns.as_ref().is_some_and(|listed| !listed.contains(&number))
+    }
+
+    /// Returns whether a column list leaves out a column that the rule sends.
+    fn lacks_sent(&self, info: &TableInfo, rule: &TableConfig, version: i32) -> bool {
+        let mut missing = info.columns.iter().filter(|column| self.lacks(column.number));
+        missing.any(|it| can_publish(&it.generated, version) && is_sent(info, rule, &it.name))
+    }
+
+    /// Returns whether the publication lacks a column that the rule sends, or has a row filter other
     /// than `filter`. A publication of the first edition can have a row filter without a
     /// `MemberRecord`. Such a row filter is taken to equal `filter`.
     pub(crate) fn is_narrower(
         &self,
-        sent: &BTreeSet<i16>,
+        info: &TableInfo,
+        ChosenTable { rule, history, .. }: &ChosenTable,
         filter: Option<&String>,
-        history: &TableHistory,
+        version: i32,
     ) -> bool {
         let is_other = |record: &MemberRecord| {
             record.row.as_ref() != Some(&self.row) || record.filter.as_ref() != filter
         };
-        self.columns.as_ref().is_some_and(|listed| !listed.is_superset(sent))
+        self.lacks_sent(info, rule, version)
             || self.has_filter && (filter.is_none() || history.member.iter().any(is_other))
-    }
-}
-
-impl WantedMember {
-    /// Returns a warning if the server sends more of a published table than it should.
-    pub(crate) fn describe_widened(&self, present: &[PresentMember]) -> Option<Notice> {
-        let is_wider = |one: &PresentMember| {
-            let has_more =
-                |wanted| one.columns.as_ref().is_none_or(|listed| !listed.is_subset(wanted));
-            self.columns.as_ref().is_some_and(has_more) || self.filter.is_some() && !one.has_filter
-        };
-        present.iter().any(is_wider).then(|| {
-            Notice::new(
-                None,
-                "it is not published as configured, so its `columns`, `hide` or `filter` apply \
-                 only in the relay",
-            )
-            .with_remedy("run postrider init as the table's owner")
-            .to_owned()
-        })
     }
 }
 
 /// What is known of a table that is to be published.
 #[derive(Clone, Copy)]
 pub(crate) struct Transition<'a> {
-    pub(crate) info: &'a TableInfo,
-    pub(crate) rule: &'a TableConfig,
-    pub(crate) history: &'a TableHistory,
+    pub(crate) table: &'a MatchedTable,
     pub(crate) present: &'a [PresentMember],
-    pub(crate) wanted: &'a WantedMember,
     /// The server's `server_version_num`.
     pub(crate) version: i32,
 }
@@ -134,67 +119,6 @@ pub(crate) fn is_sent(info: &TableInfo, rule: &TableConfig, name: &String) -> bo
     info.is_key(name) || rule.key.contains(name) || rule.has_column(name)
 }
 
-/// Returns the columns that the publication's column list leaves out, and that may be a hidden
-/// column under a new name. That is possible if no column has the name in `hide`, or if the column
-/// of that name was added later or is published.
-pub(crate) fn list_withheld<'a>(
-    info: &'a TableInfo,
-    rule: &TableConfig,
-    present: &[PresentMember],
-    version: i32,
-) -> Vec<&'a ColumnInfo> {
-    let Some(listed) = present.iter().find_map(|one| one.columns.as_ref()) else {
-        return Vec::new();
-    };
-    let could_have_been = |column: &ColumnInfo, name: &String| {
-        let holder = info.find_column(name);
-        holder.is_none_or(|one| one.number > column.number || listed.contains(&one.number))
-    };
-    let is_withheld = |column: &&ColumnInfo| {
-        let name = &column.name;
-        let is_named = info.is_key(name) || rule.columns.contains(name) || rule.hash.contains(name);
-        !listed.contains(&column.number)
-            && !is_named
-            && can_publish(&column.generated, version)
-            && is_sent(info, rule, name)
-            && rule.hide.iter().any(|hidden| could_have_been(column, hidden))
-    };
-    info.columns.iter().filter(is_withheld).collect()
-}
-
-/// For each child table that is not published yet, returns a column that a parent's column list
-/// leaves out and that may be a renamed column from `hide`. The child inherits that column.
-pub(crate) async fn list_withheld_by_parents(
-    connections: &Connections,
-    chosen: &HashMap<u32, ChosenTable>,
-    Selection { present, version, .. }: &Selection,
-) -> Result<HashMap<u32, String>> {
-    let mut children = HashMap::<u32, Vec<u32>>::new();
-    for (id, child) in chosen {
-        for parent in &child.history.parent_ids {
-            let has_list = present.get(parent).into_iter().flatten().any(|m| m.columns.is_some());
-            if has_list && !present.contains_key(id) {
-                children.entry(*parent).or_default().push(*id);
-            }
-        }
-    }
-    let mut all = HashMap::new();
-    if children.is_empty() {
-        return Ok(all);
-    }
-    let ids: Vec<u32> = children.keys().copied().collect();
-    for info in catalog::describe(connections, &ids, &[]).await? {
-        let Some((parent, present)) = chosen.get(&info.id).zip(present.get(&info.id)) else {
-            continue;
-        };
-        if let Some(column) = list_withheld(&info, &parent.rule, present, *version).first() {
-            let own = children.remove(&info.id).unwrap_or_default();
-            all.extend(own.into_iter().map(|id| (id, column.name.clone())));
-        }
-    }
-    Ok(all)
-}
-
 /// Returns the change that takes a table out of the publications.
 pub(crate) fn remove(id: u32, present: &[PresentMember], publications: &[String]) -> TableChange {
     let drop = |one: &PresentMember| {
@@ -211,89 +135,51 @@ impl Transition<'_> {
     pub(crate) async fn plan(self, context: &RuleContext<'_>) -> Result<TableChange> {
         let RuleContext { connections, names, config, .. } = *context;
         let publications = config.list_publications();
-        let Self { info, history, present, wanted, .. } = self;
+        let MatchedTable { info, chosen: ChosenTable { history, .. }, wanted, .. } = self.table;
         let table = info.quote_name();
         let id = format!("{}::regclass", quote_literal(&table));
-        let publication = &publications[wanted.publication];
-        let has_filter = wanted.filter.is_some();
-        // The present listing, if it is in the right publication and lacks no row that is sent.
-        let complete = match present {
-            [one] if one.publication == wanted.publication => {
-                self.has_same_rows(connections, one).await?.then_some(one)
-            }
+        let publication = &publications[*wanted];
+        let own = match self.present {
+            [one] if one.publication == *wanted => Some(one),
             _ => None,
         };
-        let kept =
-            complete.filter(|one| one.columns == wanted.columns && one.has_filter == has_filter);
-        let mut record = MemberRecord { filter: wanted.filter.clone(), ..MemberRecord::default() };
+        let is_added = own.is_none_or(PresentMember::has_list_or_filter);
         let mut statements = Vec::new();
-        if let Some(kept) = kept {
-            if has_filter && !self.is_filter_recorded(kept) {
-                statements.push(record.format(names, &id, publication));
-            }
-        } else {
-            statements = remove(info.id, present, &publications).statements;
-            let member = self.format_member(&table);
+        if is_added {
+            statements = remove(info.id, self.present, &publications).statements;
             let name = quote_identifier(publication);
-            statements.push(format!("ALTER PUBLICATION {name} ADD TABLE ONLY {member}"));
+            statements.push(format!("ALTER PUBLICATION {name} ADD TABLE ONLY {table}"));
             // If the former listing lacked nothing, the record spares the sinks a snapshot.
-            let equivalent = complete.filter(|one| self.has_same_columns(one));
-            record.replaces = equivalent.map(|one| one.row.clone());
-            if has_filter || record.replaces.is_some() {
+            if let Some(former) = own
+                && self.lacks_nothing(connections, former).await?
+            {
+                let replaces = Some(former.row.clone());
+                let record = MemberRecord { replaces, ..MemberRecord::default() };
                 statements.push(record.format(names, &id, publication));
             }
         }
         if history.has_new_parent {
             statements.push(history.format_parents(names, &id));
         }
-        let is_added = kept.is_none();
-        Ok(TableChange { id: info.id, table, statements, is_added, has_filter })
+        Ok(TableChange { id: info.id, table, statements, is_added })
     }
 
-    fn format_member(self, table: &str) -> String {
-        let list = self.wanted.columns.as_ref().map(|numbers| {
-            let columns = self.info.columns.iter().filter(|one| numbers.contains(&one.number));
-            let names: Vec<_> = columns.map(|one| quote_identifier(&one.name)).collect();
-            format!(" ({})", names.join(", "))
-        });
-        let filter = self.wanted.filter.as_ref().map(|filter| format!(" WHERE ({filter}\n)"));
-        format!("{table}{}{}", list.unwrap_or_default(), filter.unwrap_or_default())
-    }
-
-    /// Returns whether the table's current listing in the publication, `member`, includes every
-    /// column that is to be sent.
-    fn has_same_columns(self, member: &PresentMember) -> bool {
-        let is_wanted = |column: &&ColumnInfo| match &self.wanted.columns {
-            Some(numbers) => numbers.contains(&column.number),
-            None => {
-                can_publish(&column.generated, self.version)
-                    && is_sent(self.info, self.rule, &column.name)
-            }
-        };
-        let mut wanted = self.info.columns.iter().filter(is_wanted);
-        member.columns.as_ref().is_none_or(|had| wanted.all(|one| had.contains(&one.number)))
-    }
-
-    /// Returns whether `init` has recorded that the listing `member` has the rule's filter.
-    fn is_filter_recorded(self, member: &PresentMember) -> bool {
-        self.history.member.as_ref().is_some_and(|record| {
-            record.row.as_ref() == Some(&member.row)
-                && record.filter.is_some()
-                && record.filter == self.rule.filter
-        })
-    }
-
-    /// Returns whether the table's current listing in the publication, `member`, includes every row
-    /// that is to be sent.
-    async fn has_same_rows(
+    /// Returns whether the table's listing in the publication, `member`, includes every column and
+    /// row that is to be sent.
+    async fn lacks_nothing(
         self,
         connections: &Connections,
         member: &PresentMember,
     ) -> Result<bool> {
-        match &self.rule.filter {
-            _ if !member.has_filter || self.is_filter_recorded(member) => Ok(true),
-            Some(filter) => is_same_filter(connections, self.info.id, member, filter).await,
-            None => Ok(false),
+        let MatchedTable { info, chosen: ChosenTable { rule, history, .. }, .. } = self.table;
+        let is_recorded = |record: &MemberRecord| {
+            record.row.as_ref() == Some(&member.row) && record.filter == rule.filter
+        };
+        match &rule.filter {
+            _ if member.lacks_sent(info, rule, self.version) => Ok(false),
+            None => Ok(!member.has_filter),
+            Some(_) if !member.has_filter || history.member.iter().any(is_recorded) => Ok(true),
+            Some(filter) => is_same_filter(connections, info.id, member, filter).await,
         }
     }
 }

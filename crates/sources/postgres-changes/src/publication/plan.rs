@@ -12,7 +12,6 @@ use crate::publication::held_back::Approver;
 use crate::publication::matched::MatchedTable;
 use crate::publication::member::{self, Transition};
 use crate::publication::script::Script;
-use crate::publication::selection::ChosenTable;
 use crate::publication::{COMMENT_SUFFIX, format_comment};
 use crate::rules::approval::{self, Approval};
 use crate::shared::RuleContext;
@@ -79,14 +78,12 @@ impl RuleContext<'_> {
         let remove = |id: &u32| member::remove(*id, selection.list_present(*id), &publications);
         let mut changes: Vec<_> = selection.unwanted.iter().map(remove).collect();
         let mut has_relay_filters = selection.has_relay_filters();
-        for MatchedTable { info, chosen, wanted, .. } in &selection.matched {
-            let ChosenTable { rule, history, .. } = chosen;
-            let present = selection.list_present(info.id);
-            let version = selection.version;
-            let transition = Transition { info, rule, history, present, wanted, version };
-            let change = transition.plan(self).await?;
-            has_relay_filters |= rule.filter.is_some() && wanted.filter.is_none();
-            if !change.statements.is_empty() || change.has_filter {
+        for table in &selection.matched {
+            let present = selection.list_present(table.info.id);
+            let change =
+                Transition { table, present, version: selection.version }.plan(self).await?;
+            has_relay_filters |= table.chosen.rule.filter.is_some();
+            if !change.statements.is_empty() {
                 changes.push(change);
             }
         }

@@ -22,7 +22,7 @@ pub(crate) fn find_full_prerequisite(info: &TableInfo) -> Option<String> {
         format!(
             "first have publication {publication:?} publish all of the table's columns, because \
              until then a full replica identity makes updates fail (for Postrider's own, run \
-             postrider init with the table's former entry and apply_on = \"relay\")"
+             postrider init with the table's former entry)"
         )
     } else {
         return None;

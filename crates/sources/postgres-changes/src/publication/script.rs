@@ -18,29 +18,6 @@ const SHORT_WAIT: &str = "SET LOCAL lock_timeout = '20ms'";
 /// default).
 pub(crate) const LONG_WAIT: &str = "SET LOCAL lock_timeout = '2s'";
 
-/// Refuses a row filter on a column outside the replica identity. The server accepts such a filter,
-/// and then refuses every update and delete of the table.
-const CHECK_FILTERS: &str = "DO $do$
-DECLARE
-    one record;
-BEGIN
-    FOR one IN SELECT c.oid::regclass AS name, a.attname
-        FROM pg_publication AS p JOIN pg_publication_rel AS r ON r.prpubid = p.oid
-        JOIN pg_class AS c ON c.oid = r.prrelid AND c.relreplident <> 'f'
-        CROSS JOIN LATERAL regexp_matches(to_jsonb(r) ->> 'prqual', ':varattno ([0-9]+)', 'g') AS m
-        JOIN pg_attribute AS a ON a.attrelid = c.oid AND a.attnum = m[1]::integer
-        WHERE p.pubname = current_setting('postrider.publication') AND coalesce(
-                c.oid = ANY (nullif(current_setting('postrider.tables', true), '')::oid[]), true)
-            AND NOT EXISTS (SELECT FROM pg_index AS i WHERE i.indrelid = c.oid
-                AND a.attnum = ANY ((i.indkey::smallint[])[:i.indnkeyatts - 1])
-                AND CASE c.relreplident WHEN 'i' THEN i.indisreplident ELSE i.indisprimary END)
-    LOOP
-        RAISE 'the filter of % uses column %, which is not in its replica identity, so its updates'
-            ' would fail; filter by the key, or use apply_on = \"relay\"', one.name, one.attname;
-    END LOOP;
-END
-$do$";
-
 /// Checks the published tables while they are locked. Since the plan was made, another table may
 /// have taken the name of one, or a primary key may have been dropped.
 const CHECK_TABLES: &str = "DO $do$
@@ -84,8 +61,6 @@ pub(crate) struct TableChange {
     pub(crate) statements: Vec<String>,
     /// Whether the statements add the table to a publication.
     pub(crate) is_added: bool,
-    /// Whether the table has a row filter after the statements.
-    pub(crate) has_filter: bool,
 }
 
 /// All statements that make the publications match the settings.
@@ -103,21 +78,7 @@ pub(crate) struct Script {
 impl Script {
     /// Returns all statements, to be run in one transaction.
     pub(crate) fn list_statements(&self) -> Vec<String> {
-        [self.comments.clone(), self.format_batch(&self.setup, &self.changes)].concat()
-    }
-
-    fn format_batch(&self, setup: &[String], changes: &[TableChange]) -> Vec<String> {
-        let mut all = setup.to_vec();
-        all.extend(changes.iter().flat_map(|change| &change.statements).cloned());
-        if changes.iter().any(|change| change.has_filter) {
-            all.push(self.format_name());
-            all.push(CHECK_FILTERS.to_owned());
-        }
-        all
-    }
-
-    fn format_name(&self) -> String {
-        format!("SET LOCAL postrider.publication = {}", quote_literal(&self.publication))
+        [self.comments.clone(), format_batch(&self.setup, &self.changes)].concat()
     }
 
     /// Runs `setup` and `changes` in one transaction. `wait` is the statement that limits how long
@@ -129,14 +90,16 @@ impl Script {
         setup: &[String],
         changes: &[TableChange],
     ) -> Result<()> {
-        let batch = self.format_batch(setup, changes);
+        let batch = format_batch(setup, changes);
         if batch.is_empty() {
             return Ok(());
         }
-        let published = changes.iter().filter(|change| change.is_added || change.has_filter);
+        let published = changes.iter().filter(|change| change.is_added);
         let ids: Vec<_> = published.map(|change| change.id.to_string()).collect();
         let tables = format!("SET LOCAL postrider.tables = '{{{}}}'", ids.join(","));
-        let first = vec![wait.to_owned(), self.format_name(), tables];
+        let name =
+            format!("SET LOCAL postrider.publication = {}", quote_literal(&self.publication));
+        let first = vec![wait.to_owned(), name, tables];
         let statements = [first, batch, vec![CHECK_TABLES.to_owned()]].concat();
         let applied = connections.transaction(ACTION, move |tx| {
             Box::pin(async move {
@@ -197,6 +160,10 @@ impl Script {
     }
 }
 
+fn format_batch(setup: &[String], changes: &[TableChange]) -> Vec<String> {
+    setup.iter().chain(changes.iter().flat_map(|change| &change.statements)).cloned().collect()
+}
+
 /// Returns `false` if a transaction has failed only because it did not get a lock in time.
 fn is_done(result: Result<()>) -> Result<bool> {
     match result {
@@ -225,10 +192,8 @@ pub(crate) fn is_outdated(error: &Error) -> bool {
 pub(crate) fn explain(error: Error) -> Error {
     match driver_error(&error).and_then(tokio_postgres::Error::as_db_error) {
         Some(cause) if is_refusal(cause.code().code()) => {
-            Error::permanent(format!("{ACTION}: {}", cause.message())).with_remedy(
-                "check each filter, and run postrider init as the tables' owner, with CREATE on \
-                 the database",
-            )
+            Error::permanent(format!("{ACTION}: {}", cause.message()))
+                .with_remedy("run postrider init as the tables' owner, with CREATE on the database")
         }
         Some(cause) if cause.code().code() == "55006" => {
             Error::transient(format!("{ACTION}: {}", cause.message()))

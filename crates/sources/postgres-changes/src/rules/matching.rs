@@ -11,7 +11,7 @@ use postrider_postgres_session::{Param, ReadCell};
 use tokio_postgres::types::Type;
 
 use crate::catalog::history::TableHistory;
-use crate::config::{ApplyOn, TableConfig, TableConfigs};
+use crate::config::{TableConfig, TableConfigs};
 use crate::publication::selection::unfit_error;
 use crate::rules::is_any_like;
 use crate::shared::RuleContext;
@@ -136,9 +136,6 @@ fn add_protection(entry: &mut TableConfig, other: &TableConfig) {
         (Some(one), Some(two)) if one != *two => Some(format!("({one}\n) AND ({two}\n)")),
         (one, two) => one.or_else(|| two.clone()),
     };
-    if other.apply_on == ApplyOn::Server {
-        entry.apply_on = ApplyOn::Server;
-    }
 }
 
 #[cfg(test)]

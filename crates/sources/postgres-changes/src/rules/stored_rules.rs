@@ -139,7 +139,6 @@ fn describe_entry(entry: &TableConfig) -> Value {
         "key": entry.key,
         "columns": entry.columns,
         "hide": entry.hide,
-        "apply_on": format!("{:?}", entry.apply_on),
         "hash": entry.hash,
         "topic": entry.topic,
         "type": entry.event_type,

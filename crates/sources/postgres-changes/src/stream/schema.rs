@@ -189,8 +189,8 @@ fn log_schema(sink: &str, old: Option<&TableSchema>, new: &TableSchema) {
             sink,
             table,
             detail = new.maybe_renamed.join(", "),
-            "a column in `hide` or `hash` no longer exists. It may have been renamed, so all new \
-             columns are hidden too; update the `hide` and `hash` lists"
+            "a column in `hide` or `hash` has another name, under which it is hidden; update the \
+             `hide` and `hash` lists"
         );
     }
     if new.key.is_empty() && old.is_none_or(|old| !old.key.is_empty()) {

@@ -13,7 +13,7 @@ mod json;
 pub(crate) mod key_form;
 pub(crate) mod names;
 mod op;
-pub(crate) mod renames;
+mod renames;
 pub(crate) mod row_key;
 pub(crate) mod topics;
 

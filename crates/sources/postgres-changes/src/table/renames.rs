@@ -1,10 +1,9 @@
 //! Keeps a column in `hide` or `hash` protected after it is renamed.
 //!
-//! The rule names a column, but a migration can rename it before anyone corrects the rule. Two
-//! kinds of evidence reveal the new name: the column's number in the catalog, and the difference
-//! between the log's description of the table and the schema that was last sent.
+//! The rule names a column, but a migration can rename it before anyone corrects the rule. The
+//! column's number in the catalog reveals the new name.
 //!
-//! Invariant: a column that either kind of evidence suspects is hidden, unless the rule's `columns`
+//! Invariant: a column whose number has had a protected name is hidden, unless the rule's `columns`
 //! names it.
 
 use std::collections::BTreeSet;
@@ -46,32 +45,10 @@ pub(super) fn list_maybe_renamed(
         // Without a catalog, nothing can clear a column that was suspected before.
         known_names.extend(&previous.maybe_renamed);
     }
-    let mut suspects = Vec::new();
-    for name in relation.columns.iter().map(|column| &column.name) {
-        let is_known = known_names.contains(&name) && !rule.is_protected(name);
-        let is_guessed = previous.is_some_and(|old| can_be_successor(name, relation, rule, old));
-        if (is_known || is_guessed) && !rule.columns.contains(name) {
-            suspects.push(name.clone());
-        }
-    }
-    suspects
-}
-
-/// Returns the columns that `rule` asks for, and that `sent` hides on a guess alone.
-pub(crate) fn list_guessed<'a>(
-    present: &'a [ColumnInfo],
-    rule: &TableConfig,
-    sent: &TableSchema,
-) -> Vec<&'a String> {
-    // A rule with `columns` has decided about every column.
-    if !rule.columns.is_empty() {
-        return Vec::new();
-    }
-    let numbers = list_protected_numbers(rule, present, Some(sent));
-    let is_known = |column: &ColumnInfo| numbers.iter().any(|(number, _)| *number == column.number);
-    let guessed =
-        present.iter().filter(|one| sent.maybe_renamed.contains(&one.name) && !is_known(one));
-    guessed.map(|column| &column.name).collect()
+    let is_suspect = |name: &&String| {
+        known_names.contains(name) && !rule.is_protected(name) && !rule.columns.contains(name)
+    };
+    relation.columns.iter().map(|column| &column.name).filter(is_suspect).cloned().collect()
 }
 
 /// Returns the names that the columns in `numbers` may have in `relation`.
@@ -90,24 +67,6 @@ fn list_names_by_number<'a>(
         }
     }
     names
-}
-
-/// Returns whether a column may have replaced a protected one, judging by names alone. The log does
-/// not distinguish a rename from a dropped and an added column. So a column that appears as a
-/// protected one disappears is a suspect, and stays one while the rule names a missing column.
-fn can_be_successor(
-    name: &String,
-    relation: &Relation,
-    rule: &TableConfig,
-    previous: &TableSchema,
-) -> bool {
-    let is_missing = |name: &String| !has_column(relation, name);
-    if !rule.hide.iter().chain(&rule.hash).any(is_missing) {
-        return false;
-    }
-    let is_new =
-        !previous.protected.contains(name) && !previous.columns.iter().any(|(old, ..)| old == name);
-    previous.maybe_renamed.contains(name) || (is_new && previous.protected.iter().any(is_missing))
 }
 
 fn find_name(present: &[ColumnInfo], number: i16) -> Option<&String> {

@@ -113,20 +113,15 @@ async fn a_secret_keeps_its_first_reading_until_it_is_replaced() {
 }
 
 #[tokio::test]
-async fn a_filter_stays_on_the_server_until_the_owner_opts_in() {
-    let tables = "CREATE TABLE orders (id int PRIMARY KEY);
-        CREATE TABLE child (PRIMARY KEY (id)) INHERITS (orders)";
-    let fixture = Fixture::new(tables).await;
-    let entry = TableConfig::new("public.orders").filter("id < 100");
-    let entries = [entry.clone(), TableConfig::new("public.child")];
-    let on_server = configure([entry.apply_on(ApplyOn::Server)]);
-    let mut consumer = start_in_first_format(&fixture, on_server).await;
-    let state = "SELECT count(prqual) || ' ' || bool_or(obj_description(prpubid) LIKE '%relay%')
-        FROM pg_publication_rel";
-    upgrade(&fixture, &mut consumer, configure(entries.clone())).await;
-    assert_eq!(fixture.sql.read(state).await, "2 false");
-    upgrade(&fixture, &mut consumer, configure(entries).edition(2)).await;
-    assert_eq!(fixture.sql.read(state).await, "0 true");
+async fn init_moves_a_filter_to_the_relay_in_the_first_edition_too() {
+    let fixture = Fixture::new("CREATE TABLE orders (id int PRIMARY KEY)").await;
+    let config = || configure([TableConfig::new("public.orders").filter("id < 100")]);
+    let mut consumer = start_in_first_format(&fixture, config()).await;
+    fixture.restrict("orders WHERE (id < 100)").await;
+    upgrade(&fixture, &mut consumer, config()).await;
+    assert_eq!(fixture.sql.read("SELECT count(prqual) FROM pg_publication_rel").await, "0");
+    fixture.sql.run("INSERT INTO orders VALUES (100), (1)").await;
+    assert_eq!(consumer.take(1).await[0]["key"]["id"], 1);
 }
 
 #[tokio::test]

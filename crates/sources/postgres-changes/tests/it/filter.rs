@@ -303,19 +303,16 @@ async fn a_changed_filter_takes_a_snapshot_and_an_upgrade_does_not() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_filter_on_the_server_may_use_a_column_that_the_relay_cannot_find() {
-    let more = "CREATE TABLE log (id int PRIMARY KEY, n int); INSERT INTO items VALUES (1, 1)";
-    let fixture = create(&[ITEMS, FULL, more]).await;
-    let log = TableConfig::new("public.log").operations(texts(&["insert"])).hide(texts(&["n"]));
-    let entries = [items(), log].map(|one| one.filter("n > 0").apply_on(ApplyOn::Server));
-    let source = fixture.open(configure(entries)).await;
+    let fixture = create(&[ITEMS, FULL, "INSERT INTO items VALUES (1, 1)"]).await;
+    let source = fixture.open(configure([items().filter("n > 0")])).await;
     source.prepare().await.unwrap();
+    fixture.restrict("items WHERE (n > 0)").await;
     fixture.sql.run("ALTER TABLE items RENAME n TO m; INSERT INTO items VALUES (2, 0)").await;
     let mut consumer = TestConsumer::new(source).await;
     assert_eq!(consumer.take_ops(1).await, ["read 1"]);
     consumer.finish_snapshots().await;
-    let sql = "INSERT INTO items VALUES (3, 0), (4, 4); INSERT INTO log VALUES (5, 0), (6, 6)";
-    fixture.sql.run(sql).await;
-    assert_eq!(consumer.take_ops(2).await, ["insert 4", "insert 6"]);
+    fixture.sql.run("INSERT INTO items VALUES (3, 0), (4, 4)").await;
+    assert_eq!(consumer.take_ops(1).await, ["insert 4"]);
 }
 
 #[tokio::test]

@@ -45,10 +45,9 @@ async fn settings_that_would_break_the_application_or_miss_changes_are_refused()
         ALTER TABLE virtual REPLICA IDENTITY FULL; CREATE PUBLICATION theirs";
     let fixture = Fixture::new(&[ITEMS, others].concat()).await;
     let table = |name: &str| configure([TableConfig::new(name)]);
-    let on_server = || items().apply_on(ApplyOn::Server);
     for (config, words) in [
-        (configure([on_server().filter("n > 0")]), "replica identity"),
-        (configure([on_server().filter("size > 0")]), "\"size\" does not exist"),
+        (configure([items().filter("n > 0")]), "replica identity"),
+        (configure([items().filter("size > 0")]), "\"size\" does not exist"),
         (configure([items().hide(texts(&["id"]))]), "part of the table's key"),
         (configure([items().hide(texts(&["bog"]))]), "has no column"),
         (configure([items()]).publication("theirs"), "was not created for this source"),

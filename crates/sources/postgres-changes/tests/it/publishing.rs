@@ -1,4 +1,4 @@
-//! What the publications hold: relay or server, upgrades, locks, `exclude`, children, new tables.
+//! What the publications hold: upgrades, locks, `exclude`, children, new tables.
 //!
 //! Invariant: each test checks what a consumer gets, or what the application can still do.
 
@@ -38,18 +38,22 @@ async fn plan(fixture: &Fixture, config: &ChangesConfig) -> Plan {
     plan_tables(&PostgresConfig::new(fixture.database.url()), config).await.unwrap()
 }
 
-/// Leaves a row filter about which nothing is stored, and a sink that has read the table.
+/// Leaves a column list, a row filter about which nothing is stored, and a sink that has read the
+/// table.
 async fn start_with_unrecorded_filter(
     fixture: &Fixture,
     entry: TableConfig,
     mode: SnapshotMode,
 ) -> TestConsumer {
-    let config = configure([entry.apply_on(ApplyOn::Server)]).snapshot(mode);
-    let mut consumer = fixture.start(config).await;
+    let member = format!("person (id, name, age) WHERE ({}\n)", entry.filter.as_ref().unwrap());
+    let source = fixture.open(configure([entry]).snapshot(mode)).await;
+    source.prepare().await.unwrap();
+    fixture.restrict(&member).await;
+    let mut consumer = TestConsumer::new(source).await;
+    consumer.step().await.unwrap();
     consumer.finish_snapshots().await;
     consumer.entries.clear();
     consumer.kill();
-    fixture.sql.run("DELETE FROM postrider.change_setup WHERE kind = 'member'").await;
     fixture.sql.wait_until("SELECT NOT bool_or(active) FROM pg_replication_slots").await;
     consumer
 }
@@ -71,18 +75,19 @@ async fn hiding_a_column_blocks_no_migration() {
 async fn a_full_identity_is_advised_only_where_updates_work_with_it() {
     let more = "CREATE TABLE virtual (n int PRIMARY KEY, v int GENERATED ALWAYS AS (n) VIRTUAL);
         CREATE TABLE stored (id int PRIMARY KEY, s int GENERATED ALWAYS AS (id) STORED);
-        CREATE PUBLICATION theirs FOR TABLE stored";
+        CREATE PUBLICATION theirs FOR TABLE stored;
+        CREATE PUBLICATION listed FOR TABLE person (id, name)";
     let fixture = Fixture::new(&[PERSON, more].concat()).await;
-    let on_server = person().apply_on(ApplyOn::Server).changed_only(true);
-    let config = configure([on_server.clone(), TableConfig::new("public.*").changed_only(true)]);
+    let config =
+        configure([person(), TableConfig::new("public.*")].map(|it| it.changed_only(true)));
     let tables = plan(&fixture, &config).await.tables;
     let notes: Vec<_> =
         tables.into_iter().map(|table| Notice::into_texts(table.notes).join("\n")).collect();
-    for (notes, words) in notes.iter().zip(["refuses to drop or retype", "theirs", "virtual"]) {
+    for (notes, words) in notes.iter().zip(["listed", "theirs", "virtual"]) {
         assert!(notes.contains(words) && !notes.contains("IDENTITY FULL"), "{notes}");
     }
     fixture.open(config).await.prepare().await.unwrap();
-    let source = fixture.open(configure([on_server.filter("age > 17")])).await;
+    let source = fixture.open(configure([person().filter("age > 17")])).await;
     let error = source.prepare().await.unwrap_err().chain();
     assert!(error.contains("replica identity") && !error.contains("IDENTITY FULL"), "{error}");
     fixture.sql.run("UPDATE person SET age = 37").await;
@@ -158,30 +163,9 @@ async fn an_unrecorded_row_filter_stays_on_the_server_until_init_moves_it() {
 }
 
 #[tokio::test]
-async fn a_list_stays_while_it_keeps_back_a_hidden_column_under_a_new_name() {
-    let fixture = create(PERSON).await;
-    let on_server = configure([person().apply_on(ApplyOn::Server)]);
-    fixture.open(on_server).await.prepare().await.unwrap();
-    let rename =
-        "ALTER TABLE person RENAME password TO former; ALTER TABLE person ADD password text";
-    fixture.sql.run(rename).await;
-    fixture.sql.run("CREATE TABLE child (PRIMARY KEY (id)) INHERITS (person)").await;
-    let mut consumer = fixture.start(configure([person()])).await;
-    assert_eq!(consumer.take(1).await[0]["after"], json!({"id": 1, "name": "Ada", "age": 36}));
-    let notes = &plan(&fixture, &configure([person()])).await.tables[0].notes;
-    assert!(notes[0].contains("keeps column \"former\" back"), "{notes:?}");
-    assert_eq!(fixture.sql.read(PUBLISHED).await, "person", "the child has that column too");
-    let corrected = person().hide(texts(&["password", "former"]));
-    approve_all(&fixture.open(configure([corrected])).await).await;
-    assert_eq!(fixture.sql.read(PUBLISHED).await, "child person");
-    assert_eq!(fixture.sql.read(RESTRICTED).await, "0 0");
-}
-
-#[tokio::test]
 async fn init_locks_only_the_tables_that_change() {
     let fixture = create(&[PERSON, ITEMS].concat()).await;
-    let on_server = person().filter("id > 0").apply_on(ApplyOn::Server);
-    let config = configure([on_server, TableConfig::new("public.*")]);
+    let config = configure([person().filter("id > 0"), TableConfig::new("public.*")]);
     let source = fixture.open(config.clone()).await;
     source.prepare().await.unwrap();
     let many = "DO $$ BEGIN FOR n IN 1..60 LOOP

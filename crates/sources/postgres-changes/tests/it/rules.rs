@@ -320,15 +320,10 @@ async fn a_reload_recalls_the_events_that_wait_for_a_sink() {
 #[ignore = "slow"]
 async fn a_list_or_filter_that_was_changed_by_hand_is_reported_until_init() {
     let fixture = create(PERSON).await;
-    let on_server = person().hide(texts(&["password"])).filter("id > 0");
-    let on_server = on_server.apply_on(ApplyOn::Server);
     for (entry, member) in [
         (person(), "person WHERE (id > 5)"),
         (person(), "person (id, name)"),
         (person().filter("id > 0"), "person WHERE (id > 5)"),
-        (on_server.clone(), "person (id, name) WHERE (id > 5)"),
-        (on_server.clone(), "person (id, name)"),
-        (on_server, "person"),
     ] {
         let source = fixture.open(configure([entry])).await;
         let is_reported = async || {

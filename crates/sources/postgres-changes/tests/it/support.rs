@@ -116,6 +116,17 @@ impl Fixture {
         self.open(configure([only_inserts(name)])).await.prepare().await.expect("prepared");
     }
 
+    /// Gives the only published table a column list or a row filter, as earlier releases did.
+    pub(crate) async fn restrict(&self, member: &str) {
+        let comment = r#"IS 'Made by postrider init for "postrider"."outbox"'"#;
+        let sql = format!(
+            "ALTER PUBLICATION postrider_outbox SET TABLE {member};
+            COMMENT ON PUBLICATION postrider_outbox {comment};
+            COMMENT ON PUBLICATION postrider_outbox_inserts {comment}"
+        );
+        self.sql.run(&sql).await;
+    }
+
     /// Publishes the tables, and returns a consumer whose slot exists.
     pub(crate) async fn start(&self, config: ChangesConfig) -> TestConsumer {
         let source = self.open(config).await;

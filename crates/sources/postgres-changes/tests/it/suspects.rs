@@ -1,6 +1,6 @@
-//! Public columns that the relay may mistake for a hidden column under a new name.
+//! Public columns that resemble a hidden column under a new name.
 //!
-//! Invariant: such a column arrives with all its values, or the report names it.
+//! Invariant: such a column arrives with all its values once it is approved.
 
 use postrider_servers::postgres::{Options, Version};
 use postrider_source_postgres_changes::*;
@@ -43,70 +43,19 @@ async fn take_until(consumer: &mut TestConsumer, row: Value) {
 }
 
 #[tokio::test]
-async fn a_hidden_column_that_stays_on_the_server_hides_no_new_column() {
-    let entry = hide("public.client", &["ssn"]).apply_on(ApplyOn::Server);
-    let (fixture, mut consumer) = start(entry.clone()).await;
-    fixture.sql.run("ALTER TABLE client ADD city text").await;
-    apply(&mut consumer, [entry]).await;
-    fixture.sql.run("UPDATE client SET city = 'Oslo'").await;
-    take_until(&mut consumer, json!({"id": 1, "city": "Oslo"})).await;
-    assert_eq!(consumer.list_attention().await, [""; 0]);
-}
-
-#[tokio::test]
-async fn a_move_to_the_server_ends_no_suspicion_and_is_reported() {
-    let entry = hide("public.client", &["ssn"]);
-    let (fixture, mut consumer) = start(entry.clone()).await;
-    consumer.kill();
-    let migration = "ALTER TABLE client RENAME ssn TO city; UPDATE client SET id = id;
-        ALTER TABLE client RENAME city TO ssn; ALTER TABLE client ADD city text";
-    fixture.sql.run(migration).await;
-    apply(&mut consumer, [entry.apply_on(ApplyOn::Server)]).await;
-    let change = consumer.take(1).await.remove(0);
-    assert_eq!((&change["op"], &change["after"]), (&json!("update"), &json!({"id": 1})));
-    let attention = consumer.list_attention().await.concat();
-    assert!(attention.contains("column \"city\" is not sent"), "{attention}");
-}
-
-#[tokio::test]
-async fn a_column_that_the_publication_keeps_back_is_reported_until_an_entry_decides() {
-    let pattern = hide("public.*", &["password", "ssn"]).apply_on(ApplyOn::Server);
+async fn a_column_that_replaces_a_hidden_one_is_reported_until_it_is_approved() {
+    let pattern = hide("public.*", &["password", "ssn"]);
     let (fixture, mut consumer) = start(pattern.clone()).await;
-    assert_eq!(consumer.list_attention().await, [""; 0]);
-    fixture.sql.run("ALTER TABLE client ADD city text DEFAULT 'Oslo'").await;
-    apply(&mut consumer, [pattern.clone()]).await;
+    fixture.sql.run("ALTER TABLE client DROP ssn, ADD city text").await;
+    fixture.sql.run("UPDATE client SET city = 'Oslo'").await;
+    assert_eq!(consumer.take(1).await[0]["after"], json!({"id": 1}));
     let attention = consumer.list_attention().await.concat();
-    assert!(attention.contains("keeps column \"city\" back"), "{attention}");
+    assert!(attention.contains("approved the columns [\"city\"]"), "{attention}");
 
-    let own = hide("public.client", &["ssn"]).apply_on(ApplyOn::Server);
-    apply(&mut consumer, [own.columns(texts(&["id", "city"])), pattern]).await;
+    apply(&mut consumer, [pattern]).await;
     take_until(&mut consumer, json!({"id": 1, "city": "Oslo"})).await;
+    consumer.finish_snapshots().await;
     assert_eq!(consumer.list_attention().await, [""; 0]);
-}
-
-#[tokio::test]
-async fn a_column_that_is_hidden_on_suspicion_is_reported_until_an_entry_decides() {
-    for is_private in [false, true] {
-        let pattern = hide("public.*", &["password", "ssn"]);
-        let (fixture, mut consumer) = start(pattern.clone()).await;
-        fixture.sql.run("ALTER TABLE client DROP ssn, ADD city text").await;
-        apply(&mut consumer, [pattern.clone()]).await;
-        fixture.sql.run("UPDATE client SET city = 'Oslo'").await;
-        assert_eq!(consumer.take(1).await[0]["after"], json!({"id": 1}));
-        consumer.finish_snapshots().await;
-        let attention = consumer.list_attention().await.concat();
-        assert!(attention.contains("column \"city\" is not sent"), "{attention}");
-        assert!(attention.contains("copy the matching entry with its `hash`"), "{attention}");
-
-        if is_private {
-            apply(&mut consumer, [hide("public.*", &["password", "ssn", "city"])]).await;
-        } else {
-            let own = TableConfig::new("public.client").columns(texts(&["id", "city"]));
-            apply(&mut consumer, [own, pattern]).await;
-            take_until(&mut consumer, json!({"id": 1, "city": "Oslo"})).await;
-        }
-        assert_eq!(consumer.list_attention().await, [""; 0]);
-    }
 }
 
 #[tokio::test]
@@ -119,18 +68,14 @@ async fn a_renamed_hidden_column_is_not_reported_as_a_public_one() {
 }
 
 #[tokio::test]
-async fn a_new_column_with_the_former_name_of_a_hidden_one_is_sent_or_reported() {
-    let on_server = |column| hide("public.client", &[column]).apply_on(ApplyOn::Server);
-    let (fixture, mut consumer) = start(on_server("ssn")).await;
+async fn a_new_column_with_the_former_name_of_a_hidden_one_is_sent_once_it_is_approved() {
+    let (fixture, mut consumer) = start(hide("public.client", &["ssn"])).await;
     fixture.sql.run("ALTER TABLE client RENAME ssn TO tax; ALTER TABLE client ADD ssn text").await;
-    apply(&mut consumer, [on_server("tax")]).await;
+    apply(&mut consumer, [hide("public.client", &["tax"])]).await;
     fixture.sql.run("UPDATE client SET ssn = 'public'").await;
-    assert_eq!(consumer.take(1).await[0]["after"], json!({"id": 1}));
+    while consumer.replica["1"] != json!({"id": 1, "ssn": "public"}) {
+        assert!(!consumer.take(1).await[0].to_string().contains("secret"));
+    }
     consumer.finish_snapshots().await;
-    let attention = consumer.list_attention().await.concat();
-    assert!(attention.contains("column \"ssn\" is not sent"), "{attention}");
-
-    apply(&mut consumer, [on_server("tax").columns(texts(&["id", "ssn"]))]).await;
-    take_until(&mut consumer, json!({"id": 1, "ssn": "public"})).await;
     assert_eq!(consumer.list_attention().await, [""; 0]);
 }

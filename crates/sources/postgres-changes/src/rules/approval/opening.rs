@@ -1,10 +1,10 @@
 //! Starts the approvals of a source that already sends tables: when its file first protects
 //! anything, or after an upgrade from a release that needed no approvals.
 //!
-//! Invariant: this happens once, and approves only published tables. The row of the kind
+//! Invariant: this happens once, and approves nothing that was withheld. The row of the kind
 //! `approving` in `change_setup` says that it has happened, and is written last.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
 use postrider_core::Result;
 use postrider_postgres_session::{Connections, ReadCell, only_row};
@@ -13,11 +13,13 @@ use serde_json::json;
 use tokio_postgres::types::Type;
 
 use super::Approval;
-use crate::catalog::{self, history, parse_row};
+use crate::catalog::{self, TableInfo, history, parse_row};
 use crate::config::TableConfig;
 use crate::edition::Edition;
 use crate::publication::{member, selection};
+use crate::rules::past::Column;
 use crate::rules::stored_rules;
+use crate::session::state::TableSchema;
 use crate::shared::RuleContext;
 
 const LOAD: &str = "SELECT s.state::text FROM {schema}.change_setup AS s
@@ -27,6 +29,12 @@ const LOAD: &str = "SELECT s.state::text FROM {schema}.change_setup AS s
 const STORE: &str = "INSERT INTO {schema}.change_setup (outbox, kind, relation, state)
     VALUES ({outbox_text}, 'approving', 0, $1::text::json)
     ON CONFLICT (outbox, kind, relation) DO UPDATE SET state = excluded.state";
+
+/// Lists what each sink has last sent of each table. A partition counts for its partitioned table.
+const SENT: &str = "SELECT (s.state -> 'schema')::text,
+        coalesce(pg_partition_root(s.relation)::oid, s.relation)
+    FROM {schema}.change_state AS s
+    WHERE s.outbox = {outbox_text} AND json_typeof(s.state -> 'schema') = 'object'";
 
 /// The tables that the file has named at the last `init`. Any other name in it is new.
 #[derive(Serialize, Deserialize)]
@@ -62,11 +70,14 @@ pub(crate) async fn approve_published(context: &RuleContext<'_>) -> Result<()> {
         return Ok(());
     }
     let publications = config.list_publications();
-    let ids = Vec::from_iter(member::list_present(connections, &publications).await?.into_keys());
-    // With `strict`, every release has needed approvals.
-    if ids.is_empty() || stored.as_ref().is_some_and(|stored| stored.is_strict()) {
+    let present = member::list_present(connections, &publications).await?;
+    let ids = Vec::from_iter(present.keys().copied());
+    if ids.is_empty() {
         return Ok(());
     }
+    // With `strict`, every release has needed approvals, so no column is added to them.
+    let was_strict = stored.as_ref().is_some_and(|stored| stored.is_strict());
+    let sent = list_sent(context).await?;
     let (chosen, _) =
         selection::choose(context, Some(names), &Edition::read(context).await?).await?;
     let histories = history::read(connections, Some(names), &ids).await?;
@@ -78,13 +89,47 @@ pub(crate) async fn approve_published(context: &RuleContext<'_>) -> Result<()> {
     for info in &published {
         let Some(history) = histories.get(&info.id) else { continue };
         let rule = chosen.get(&info.id).map_or(&any_rule, |chosen| &chosen.rule);
-        let new = Approval::new(info, rule, &history.past);
+        let mut new = Approval::new(info, rule, &history.past);
+        let is_withheld = |(number, name): &Column| {
+            let is_named = info.is_key(name) || rule.list_named().any(|(_, own)| own == name);
+            let mut schemas = sent.get(&info.id).into_iter().flatten();
+            present[&info.id].iter().any(|member| member.lacks(*number))
+                || !is_named && schemas.any(|schema| is_suspect(name, schema, info))
+        };
+        if was_strict {
+            let Some(old) = history.approvals.latest() else { continue };
+            if !old.columns.iter().any(is_withheld) {
+                continue;
+            }
+            new = new.keep_known(&history.approvals);
+        }
+        new.columns.retain(|column| !is_withheld(column));
         approvals.extend(history.approvals.add(at, new).map(|all| (info.id, all)));
     }
     history::store(connections, names, "approved", &approvals).await?;
+    if was_strict {
+        return Ok(());
+    }
     let mut tables = stored.map(|stored| stored.tables.list_exact()).unwrap_or_default();
     tables.extend(published.iter().map(|info| info.name()));
     NamedTables { tables }.store(context).await
+}
+
+async fn list_sent(context: &RuleContext<'_>) -> Result<HashMap<u32, Vec<TableSchema>>> {
+    let RuleContext { connections, names, .. } = *context;
+    let mut all = HashMap::<u32, Vec<TableSchema>>::new();
+    for row in connections.query("read what the sinks have sent", &names.fill(SENT), &[]).await? {
+        all.entry(row.cell(1)?).or_default().push(parse_row(&row)?);
+    }
+    Ok(all)
+}
+
+/// Returns whether a sink that has last `sent` this schema hides the column, or would have: it has
+/// not sent the column, which may have replaced a protected one.
+fn is_suspect(name: &String, sent: &TableSchema, info: &TableInfo) -> bool {
+    let has_lost_one = sent.protected.iter().any(|name| info.find_column(name).is_none());
+    let is_new = sent.columns.iter().all(|(own, ..)| own != name);
+    sent.maybe_renamed.contains(name) || has_lost_one && is_new
 }
 
 /// Returns the LSN for an approval. It must be read after the table's columns.

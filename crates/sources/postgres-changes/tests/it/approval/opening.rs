@@ -30,18 +30,45 @@ async fn an_upgrade_goes_on_with_what_was_sent_whether_or_not_init_runs() {
         consumer.kill();
         fixture.sql.wait_until("SELECT NOT bool_or(active) FROM pg_replication_slots").await;
         fixture.sql.run(FORGET).await;
-        let migration =
-            "ALTER TABLE person ADD city text; ALTER TABLE person RENAME password TO pin;
+        let migration = "ALTER TABLE person RENAME password TO pin;
             CREATE TABLE login (id int PRIMARY KEY, password text); INSERT INTO login VALUES (2)";
         fixture.sql.run(migration).await;
         consumer.source = fixture.open(configure_hiding()).await;
         if has_init {
             consumer.source.prepare().await.unwrap();
         }
-        let row = json!({"id": 1, "name": "Grace", "city": null});
+        let row = json!({"id": 1, "name": "Grace"});
         fixture.sql.run("ALTER TABLE person RENAME pin TO password").await;
         expect_only_known_columns(&fixture, &mut consumer, row).await;
         assert!(consumer.list_attention().await.concat().contains("\"public.login\" is held back"));
+    }
+}
+
+#[tokio::test]
+async fn an_upgrade_approves_no_column_that_a_list_or_a_guess_has_withheld() {
+    let suspect = "UPDATE postrider.change_state SET state =
+        jsonb_set(state::jsonb, '{schema,inherited}', '[\"pin\"]')::json WHERE relation <> 0";
+    for withheld in [
+        "ALTER PUBLICATION postrider_outbox SET TABLE person (id, name)",
+        "ALTER TABLE person DROP password",
+        suspect,
+    ] {
+        let fixture = Fixture::new(PERSON).await;
+        let config = configure([TableConfig::new("public.*").hide(texts(&["password"]))]);
+        let mut consumer = fixture.start(config.clone()).await;
+        consumer.take(1).await;
+        consumer.finish_snapshots().await;
+        consumer.kill();
+        fixture.sql.wait_until("SELECT NOT bool_or(active) FROM pg_replication_slots").await;
+        fixture.sql.run(&format!("{FORGET}; ALTER TABLE person ADD pin text; {withheld}")).await;
+        consumer.source = fixture.open(config).await;
+        consumer.source.prepare().await.unwrap();
+        fixture.sql.run("UPDATE person SET name = 'Grace', pin = 'secret'").await;
+        while consumer.replica["1"]["name"] != "Grace" {
+            assert!(!consumer.take(1).await[0].to_string().contains("secret"), "{withheld}");
+        }
+        let attention = consumer.list_attention().await.concat();
+        assert!(attention.contains("approved the columns [\"pin\"]"), "{attention}");
     }
 }
 

@@ -7,7 +7,7 @@ use rand::seq::IndexedRandom as _;
 
 use crate::support::texts;
 
-/// Begins every value of the hidden and of the hashed column.
+/// Begins every value of the private and of the hashed columns.
 pub(super) const SECRET: &str = "SECRET";
 
 /// The table `items`. Its columns `id`, `code` and `n` keep their names; all others may change.
@@ -18,7 +18,8 @@ pub(super) struct Application {
     key_name: String,
     partitions: Vec<String>,
     plain: Vec<String>,
-    pub(super) hidden: Option<String>,
+    /// The private columns. The entry hides a new one only once it is corrected.
+    pub(super) hidden: Vec<String>,
     pub(super) hashed: Option<String>,
     /// The column of the filter.
     filtered: String,
@@ -36,7 +37,7 @@ impl Application {
             key_name: String::new(),
             partitions: Vec::new(),
             plain: texts(&["region", "title", "big"]),
-            hidden: Some("password".into()),
+            hidden: texts(&["password"]),
             hashed: Some("mail".into()),
             filtered: "id".into(),
             names: 0,
@@ -95,7 +96,7 @@ impl Application {
     pub(super) fn to_entry(&self) -> TableConfig {
         TableConfig::new("public.items")
             .filter(self.filter())
-            .hide(Vec::from_iter(self.hidden.clone()))
+            .hide(self.hidden.clone())
             .hash(Vec::from_iter(self.hashed.clone()))
     }
 
@@ -127,7 +128,7 @@ impl Application {
 
     /// Returns the next migration. It runs in one transaction.
     pub(super) fn choose_migration(&mut self, rng: &mut StdRng) -> String {
-        match rng.random_range(0..20) {
+        match rng.random_range(0..26) {
             0..3 => {
                 let name = self.choose_name("added");
                 let kind =
@@ -142,13 +143,47 @@ impl Application {
             15..18 if self.is_partitioned => self.change_partitions(rng),
             15 | 16 => "VACUUM FULL items".into(),
             17 => "TRUNCATE items; INSERT INTO items (n) SELECT generate_series(1, 5)".into(),
+            20..23 => self.add_private_column(rng),
+            23 => self.give_private_column_a_public_name(),
+            24 => {
+                let copy = self.choose_name("backup");
+                format!(
+                    "CREATE TABLE {copy} AS TABLE items; ALTER TABLE {copy} REPLICA IDENTITY FULL"
+                )
+            }
             _ => self.recreate(rng),
         }
     }
 
+    fn add_private_column(&mut self, rng: &mut StdRng) -> String {
+        let name = self.choose_name("private");
+        self.hidden.push(name.clone());
+        let default = format!("DEFAULT '{SECRET} ' || nextval('ids')");
+        if rng.random_bool(0.5) {
+            return format!("ALTER TABLE items ADD {name} text {default}");
+        }
+        format!(
+            "ALTER TABLE items ADD {name} text, ALTER {name} SET {default};
+            UPDATE items SET {name} = DEFAULT"
+        )
+    }
+
+    fn give_private_column_a_public_name(&mut self) -> String {
+        let new = self.choose_name("renamed");
+        let Some((plain, hidden)) = self.plain.last_mut().zip(self.hidden.last_mut()) else {
+            return "ANALYZE items".into();
+        };
+        let public = std::mem::replace(plain, new.clone());
+        let private = std::mem::replace(hidden, public.clone());
+        format!(
+            "ALTER TABLE items RENAME {public} TO {new};
+            ALTER TABLE items RENAME {private} TO {public}"
+        )
+    }
+
     fn drop_column(&mut self, rng: &mut StdRng) -> String {
         let name = match rng.random_range(0..10) {
-            0 => self.hidden.take(),
+            0 => self.hidden.pop(),
             1 => self.hashed.take(),
             2 if self.filtered != "id" => Some(std::mem::replace(&mut self.filtered, "id".into())),
             _ if self.plain.is_empty() => None,
@@ -218,9 +253,11 @@ impl Application {
     fn recreate(&mut self, rng: &mut StdRng) -> String {
         self.partitions.clear();
         let kept = if rng.random_bool(0.5) { "true" } else { "code % 2 = 0" };
+        let swap = format!("ALTER TABLE items RENAME TO {}", self.choose_name("old"));
+        let removal = if rng.random_bool(0.5) { &swap } else { "DROP TABLE items" };
         format!(
             "LOCK TABLE items; {}; INSERT INTO fresh SELECT * FROM items WHERE id > 0 AND {kept};
-            DROP TABLE items; ALTER TABLE fresh RENAME TO items",
+            {removal}; ALTER TABLE fresh RENAME TO items",
             self.create("fresh", "LIKE items INCLUDING DEFAULTS INCLUDING STORAGE")
         )
     }

@@ -1,6 +1,6 @@
-//! Random migrations beside writes, on a table with `hide`, `hash` and `filter`.
+//! Random migrations beside writes, on a table with `hide`, `hash` and `filter`, under a pattern.
 //!
-//! Invariant: every statement of the application works, no protected value is in any event, and the
+//! Invariant: every statement of the application works, no private value is in any event, and the
 //! copy ends equal to the table. `POSTRIDER_MIGRATION_SEED` is the first seed, and
 //! `POSTRIDER_MIGRATION_SCHEDULES` their number.
 
@@ -67,6 +67,10 @@ fn to_sorted_texts<'a>(rows: impl IntoIterator<Item = &'a Value>) -> Vec<String>
     texts
 }
 
+fn add_pattern(entry: TableConfig) -> Vec<TableConfig> {
+    vec![entry, TableConfig::new("public.*")]
+}
+
 struct Schedule {
     rng: StdRng,
     fixture: Fixture,
@@ -86,8 +90,8 @@ impl Schedule {
         let fixture = Fixture::with(Options::new(version), &format!("{LOCK_TIMEOUT}; {sql}")).await;
         let has_find_deletes = rng.random_bool(0.3);
         let entry = application.to_entry().find_deletes(has_find_deletes);
-        let config = configure([entry]).hash_secret(HASH_SECRET);
-        let config = config.snapshot_on_schema_change(true).table_events(true);
+        // Only the events around a snapshot can remove a detached partition's rows from the copy.
+        let config = configure(add_pattern(entry)).hash_secret(HASH_SECRET).table_events(true);
         let consumer = fixture.start(config).await;
         let replica = Replica::default();
         let history = vec![sql];
@@ -120,7 +124,9 @@ impl Schedule {
                     .push(format!("-- {} {} {}", event["op"], event["key"], event["after"]));
                 assert!(!format!("{event} {entry:?}").contains(SECRET), "exposed: {event}");
                 assert!(!(event["after"].is_object() && event["key"].is_null()), "no key: {event}");
-                self.replica.apply(&event);
+                if event["table"] == "public.items" {
+                    self.replica.apply(&event);
+                }
             }
         }
     }
@@ -129,8 +135,24 @@ impl Schedule {
     async fn correct_entry(&mut self) {
         let entry = self.application.to_entry().find_deletes(self.has_find_deletes);
         self.history.push(format!("-- init and reload with {entry:?}"));
-        self.consumer.source.set_tables(TableConfigs(vec![entry])).unwrap();
-        approve_all(&self.consumer.source).await;
+        self.consumer.source.set_tables(TableConfigs(add_pattern(entry))).unwrap();
+        self.consumer.source.approve_tables(&texts(&["public.items"])).await.expect("approved");
+    }
+
+    /// Does what a pipeline does, with an entry that may be outdated. A refusal is no failure.
+    async fn deploy(&mut self) {
+        let source = &self.consumer.source;
+        let (step, outcome) = match self.rng.random_range(0..3) {
+            0 => ("init", source.prepare().await),
+            1 => ("run --init", source.prepare_unattended().await),
+            _ => {
+                let entry = self.application.to_entry().find_deletes(self.has_find_deletes);
+                let source = source.clone();
+                self.consumer.kill();
+                ("reload", source.replace_tables(TableConfigs(add_pattern(entry))).await)
+            }
+        };
+        self.history.push(format!("-- {step}: {:?}", outcome.map_err(|error| error.chain())));
     }
 
     async fn migrate(&mut self) {
@@ -141,11 +163,12 @@ impl Schedule {
                 let sql = self.application.choose_write(&mut self.rng);
                 self.execute(sql).await;
             }
-            match self.rng.random_range(0..10) {
+            match self.rng.random_range(0..12) {
                 0 | 1 => self.correct_entry().await,
                 2 => self.consumer.kill(),
                 3..6 => self.consume(Duration::from_millis(50)).await,
                 6 => self.consume(Duration::from_millis(1_200)).await,
+                7..10 => self.deploy().await,
                 _ => {}
             }
         }
@@ -161,7 +184,7 @@ impl Schedule {
         let mut rows: Vec<Value> =
             serde_json::from_str(&self.fixture.sql.read(&sql).await).unwrap();
         for row in rows.iter_mut().filter_map(Value::as_object_mut) {
-            row.retain(|name, _| Some(name) != application.hidden.as_ref());
+            row.retain(|name, _| !application.hidden.contains(name));
             let hashed = application.hashed.as_ref().and_then(|name| row.get_mut(name));
             if let Some(Value::String(text)) = hashed {
                 let hasher = Hmac::<sha2::Sha256>::new_from_slice(HASH_SECRET.as_bytes()).unwrap();
