@@ -105,6 +105,7 @@ async fn a_dropped_column_holds_the_sink_until_the_filter_is_corrected() {
     assert!(words.iter().all(|word| error.contains(word)), "{error}");
     assert_eq!(consumer.take_ops(2).await, ["read 1", "insert 3"]);
     set_filter(&consumer, entry("ok"));
+    approve_all(&consumer.source).await;
     let events = converge(&fixture, &mut consumer, "SELECT * FROM items WHERE ok").await;
     assert!(!format!("{events:?}").contains("secret"));
 }
@@ -239,6 +240,7 @@ async fn a_backlog_that_is_older_than_the_filters_column_loses_nothing() {
         INSERT INTO items VALUES (5, NULL, true)";
     fixture.sql.run(sql).await;
     set_filter(&consumer, items().filter("ok"));
+    approve_all(&consumer.source).await;
     let events = converge(&fixture, &mut consumer, "SELECT * FROM items WHERE ok").await;
     assert!(!format!("{events:?}").contains("secret"));
 }

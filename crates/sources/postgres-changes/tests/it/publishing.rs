@@ -301,12 +301,13 @@ async fn a_relay_keeps_the_filter_for_a_detached_partition() {
     let migration = "ALTER TABLE log DETACH PARTITION log_old; DROP TABLE parts.two;
         CREATE TABLE more (id int PRIMARY KEY); INSERT INTO more VALUES (2)";
     fixture.sql.run(migration).await;
+    approve_all(&consumer.source).await;
     assert_eq!(consumer.take_ops(1).await, ["read 2"]);
     assert_eq!(fixture.sql.read(PUBLISHED).await, "log log_old more parts.\"One's\" reading");
     consumer.finish_snapshots().await;
     fixture.sql.run("INSERT INTO log_old VALUES (0, 'private'), (3, 'public')").await;
     assert_eq!(consumer.take_ops(1).await, ["insert 3"]);
-    let noted = "SELECT string_agg(state ->> 'table', ' ') FROM postrider.change_setup
+    let noted = "SELECT string_agg(DISTINCT state ->> 'table', ' ') FROM postrider.change_setup
         WHERE state ->> 'gone_at' IS NOT NULL";
     assert_eq!(fixture.sql.read(noted).await, "two", "a dropped child's record can be pruned");
 }

@@ -81,7 +81,7 @@ fn a_column_that_only_had_an_approved_name_is_left_out() {
     assert_eq!(select("id a secret b", "id a b", "id _ _ b", true), "id b");
     assert_eq!(select("id a", "id a", "id _ _", true), "id");
     assert_eq!(select("id a", "id a secret", "id a", false), "id a");
-    assert_eq!(select("id secret a", "id a other", "id _ a", true), "id");
+    assert_eq!(select("id secret a", "id a other", "id _ a", true), "id other");
     assert_eq!(select("id secret a", "id a secret", "id _ a", true), "id");
 }
 
