@@ -27,7 +27,7 @@ postrider_core::codes! {
             or "check its spelling and its place in the file, or remove it";
         Advice Problem TABLES_UNPUBLISHED "tables.unpublished" "the table's changes are not sent"
             or "if the table holds private data, exclude it or protect that data first; then run \
-                postrider init as the table's owner";
+                postrider init --approve TABLE as the table's owner";
         Advice Problem TABLES_BLOCKED "tables.blocked"
             "the application's updates and deletes of the table fail"
             or "as the table's owner, give it a replica identity whose columns are published";

@@ -52,7 +52,7 @@ const ANCESTORS: &str = "WITH RECURSIVE up (id, parent) AS (
 
 /// Reads the `change_setup` rows of the tables `$1`. After a dump and restore, a row is matched to
 /// its table by name. The result then includes that table's columns, whose numbers may have
-/// changed.
+/// changed. A row of the kind `refused` comes before that of the kind `approved`.
 const RECORDS: &str = concat!(
     "SELECT r.state, r.id, r.kind, CASE WHEN NOT r.is_here THEN (SELECT coalesce(json_agg(
             json_build_array(attnum, attname) ORDER BY attnum), '[]')::text
@@ -67,7 +67,7 @@ const RECORDS: &str = concat!(
     ") AS h (is_here)
         WHERE s.outbox = {outbox_text}
             AND s.kind IN ('parents', 'member', 'past', 'approved', 'refused')) AS r
-    WHERE r.id IN (SELECT unnest($1::oid[])) ORDER BY r.is_here"
+    WHERE r.id IN (SELECT unnest($1::oid[])) ORDER BY r.is_here, r.kind DESC"
 );
 
 /// Stores `g.state` as the `change_setup` row of kind `g.kind` for table `g.id`. It locks only that
@@ -268,12 +268,12 @@ pub(crate) async fn read(
                     history.approvals.is_restored = false;
                 }
                 ("approved", Some(columns)) => {
-                    history.approvals = parse_row::<Approvals>(&row)?.carry(&columns);
+                    history.approvals.all = parse_row::<Approvals>(&row)?.all;
+                    history.approvals = history.approvals.carry(&columns);
                 }
-                ("refused", None) => {
-                    history.approvals.refused = parse_row::<RefusedColumns>(&row)?.columns
+                ("refused", _) => {
+                    history.approvals.refused = parse_row::<RefusedColumns>(&row)?.columns;
                 }
-                ("refused", Some(_)) => {}
                 _ => match parse_row(&row)? {
                     Record { parents: Some(parents), .. } => history.parents.extend(parents),
                     Record { member, .. } => history.member = Some(member),

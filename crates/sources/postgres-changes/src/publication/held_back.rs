@@ -45,7 +45,8 @@ impl MatchedTable {
     /// so it counts only for the table that the dump has published.
     pub(crate) fn is_approved(&self) -> bool {
         let approvals = &self.chosen.history.approvals;
-        !approvals.is_empty() && (!approvals.is_restored || self.info.publication.is_some())
+        !approvals.list_numbers().is_empty()
+            && (!approvals.is_restored || self.info.publication.is_some())
     }
 
     /// Returns the columns that are approved now.
@@ -83,7 +84,11 @@ impl Approver {
     /// Returns the table's next approval, or `None` if the table stays held back.
     pub(crate) fn approve(&self, table: &MatchedTable) -> Option<Approval> {
         if table.is_approved() {
-            return Some(table.approve_all().keep_known(&table.chosen.history.approvals));
+            let old = &table.chosen.history.approvals;
+            let mut new = table.approve_all().keep_known(old);
+            let former = old.find_former_entry(&table.info.name());
+            new.protection = former.filter(|_| !table.chosen.is_exact).cloned().or(new.protection);
+            return Some(new);
         }
         let is_newly_named = table.chosen.is_exact && !self.known.contains(&table.info.name());
         (self.is_first || is_newly_named).then(|| table.approve_all())

@@ -5,10 +5,11 @@
 
 use std::sync::Arc;
 
-use postrider_core::{Error, Result};
+use postrider_core::{Error, ErrorKind, Result};
 
 use crate::catalog::history;
 use crate::config::TableConfigs;
+use crate::publication::comparison::Selection;
 use crate::publication::held_back::Approver;
 use crate::publication::matched::MatchedTable;
 use crate::publication::script;
@@ -35,12 +36,16 @@ pub(crate) enum Actor<'a> {
 
 impl Actor<'_> {
     /// Refuses a name that is probably misspelt. An excluded table is accepted, and stays excluded.
-    fn check_names(self, matched: &[MatchedTable], exclude: &[String]) -> Result<()> {
+    fn check_names(self, selection: &Selection, exclude: &[String]) -> Result<()> {
         let Self::Person { tables, .. } = self else { return Ok(()) };
         let is_known = |name: &String| {
-            matched.iter().any(|table| is_named(table, name)) || is_any_like(exclude, name)
+            selection.matched.iter().any(|table| is_named(table, name))
+                || is_any_like(exclude, name)
         };
         let Some(name) = tables.iter().find(|name| !is_known(name)) else { return Ok(()) };
+        if let Some(refused) = selection.refused.iter().find(|it| is_like(name, &it.table)) {
+            return Err(refused.problem.to_error(ErrorKind::Permanent));
+        }
         Err(Error::permanent(format!("can't approve {name:?}: the entries capture no such table"))
             .with_remedy("give each table's name as postrider init --tables shows it"))
     }
@@ -66,19 +71,20 @@ async fn try_once(shared: &SharedState, rules: &Arc<TableConfigs>, actor: Actor<
     let context = shared.with_rules(rules);
     let RuleContext { connections, names, config, .. } = context;
     let was_protected = stored_rules::find(&context).await?.is_some_and(|it| it.protects());
-    let store = context.plan_store().await?;
-    past::record(&context).await?;
-    let mut selection = context.select_for_init().await?;
-    actor.check_names(&selection.matched, &context.exclude)?;
     let is_relay = matches!(actor, Actor::Relay);
     // A relay's start must not loosen the stored rules, whatever its configuration file says.
     if is_relay && was_protected {
         return Ok(());
     }
+    let store = context.plan_store().await?;
+    past::record(&context).await?;
+    let mut selection = context.select_for_init().await?;
+    actor.check_names(&selection, &context.exclude)?;
     let mut approvals = Vec::new();
     let mut named = None;
     if context.protects() {
         opening::approve_published(&context).await?;
+        approval::withdraw_approvals(&context).await?;
         selection = context.select_for_init().await?;
         let approver = Approver::read(&context, &selection.matched).await?;
         if is_relay && (config.strict || !approver.is_first) {

@@ -36,6 +36,7 @@ mod order;
 mod record;
 #[cfg(test)]
 mod tests;
+mod withdrawal;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,6 +47,7 @@ use crate::rules::past::Column;
 pub(crate) use messages::{VALUES_LEFT_OUT, describe, describe_waiting, format_command};
 use order::ColumnOrder;
 pub(crate) use record::{Approval, Approvals};
+pub(crate) use withdrawal::withdraw_approvals;
 
 /// A change, as far as the log describes it.
 pub(crate) struct Change<'a> {

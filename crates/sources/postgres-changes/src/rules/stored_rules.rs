@@ -124,7 +124,7 @@ struct StoredForm {
     protected: ProtectedColumns,
 }
 
-fn hash_filter(filter: &str) -> String {
+pub(crate) fn hash_filter(filter: &str) -> String {
     let hash = Sha256::digest(filter.trim().as_bytes());
     format!("{:032x}", hash[..16].iter().fold(0u128, |all, byte| all << 8 | u128::from(*byte)))
 }

@@ -159,6 +159,13 @@ impl TableBuilder {
         let ids: Vec<u32> = members.iter().map(|member| member.id).collect();
         let histories = self.load_histories(&ids).await?;
         let store = &self.shared.store;
+        // An approval from a dump goes by names, so it is tied to the restored columns at once.
+        let mut restored = Vec::from_iter(histories.iter().map(|(id, history)| {
+            history.root.as_ref().map_or((*id, &history.approvals), |(root, all)| (*root, all))
+        }));
+        restored.retain(|(_, approvals)| approvals.is_restored);
+        let restored = Vec::from_iter(HashMap::<u32, _>::from_iter(restored));
+        history::store(store.connections(), store.names(), "approved", &restored).await?;
         let mut changed = Vec::new();
         for (id, history) in &histories {
             if history.has_new_parent {

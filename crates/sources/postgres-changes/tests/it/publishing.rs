@@ -333,12 +333,12 @@ async fn a_relay_publishes_new_recreated_and_swapped_tables_and_children() {
     fixture.sql.run(migration).await;
     let index_build = connect(&fixture.database.url()).await;
     index_build.run("BEGIN; LOCK busy IN SHARE MODE").await;
-    let events = consumer.take(5).await;
+    let events = consumer.take(7).await;
     assert!(began.elapsed().as_secs() >= 5);
     let mut ops: Vec<_> = events.iter().map(summarise).collect();
     ops.sort();
-    // The snapshot of `log`, which has gained a key, begins with a truncate.
-    assert_eq!(ops, ["read 2", "read 3", "read 4", "read 5", "truncate"]);
+    // A truncate begins the snapshots of the two replaced tables, and of the one with a new key.
+    assert_eq!(ops, ["read 2", "read 3", "read 4", "read 5", "truncate", "truncate", "truncate"]);
     index_build.run("COMMIT").await;
     assert_eq!(consumer.take_ops(1).await, ["read 6"]);
     let moved = "SELECT pubname = 'postrider_outbox' FROM pg_publication_tables

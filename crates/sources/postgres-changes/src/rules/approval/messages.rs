@@ -24,7 +24,8 @@ pub(crate) fn describe(table: &str, columns: &[String]) -> String {
 pub(crate) fn describe_waiting(table: &str, columns: &[String]) -> Notice {
     let problem = format!("nobody has approved the columns {columns:?}, so they are not sent");
     codes::TABLES_UNAPPROVED.notice(problem).with_remedy(format!(
-        "add each private one to `hide`, and send the others with {}",
+        "add each private one to `hide`, send the others with {}, and after an edit also run \
+         postrider reload",
         format_command(table)
     ))
 }

@@ -10,7 +10,9 @@ use serde::{Deserialize, Serialize};
 use crate::catalog::{ColumnInfo, TableInfo};
 use crate::config::TableConfig;
 use crate::publication::member::is_sent;
+use crate::rules::is_like;
 use crate::rules::past::{Column, Past};
+use crate::rules::stored_rules::hash_filter;
 
 /// The most approvals that are kept for a table. A sink that is further behind may need a snapshot.
 const KEPT_APPROVALS: usize = 16;
@@ -29,6 +31,33 @@ pub(crate) struct Approval {
     /// The names in the rule's `columns`, `hash` and `key`. A stored record may lack them.
     #[serde(default)]
     pub(super) named: Option<BTreeSet<String>>,
+    /// How the rule has protected the approved columns, if it had a hash or a filter.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) protection: Option<Protection>,
+}
+
+/// The hashes and the filter of the `[[source.table]]` rule under which a table was approved.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Protection {
+    /// The rule's `name`.
+    pub(super) entry: String,
+    hash: Vec<String>,
+    /// The filter's hash, because its text may be private.
+    filter: Option<String>,
+}
+
+impl Protection {
+    fn new(rule: &TableConfig) -> Option<Self> {
+        let filter = rule.filter.as_deref().map(hash_filter);
+        let protects = filter.is_some() || !rule.hash.is_empty();
+        protects.then(|| Self { entry: rule.name.clone(), hash: rule.hash.clone(), filter })
+    }
+
+    /// Returns whether `rule` has this filter, and shows none of the hashed columns.
+    pub(super) fn is_kept_by(&self, rule: &TableConfig) -> bool {
+        self.hash.iter().all(|name| rule.is_protected(name))
+            && (self.filter.is_none() || self.filter == rule.filter.as_deref().map(hash_filter))
+    }
 }
 
 /// The recent approvals of a table, oldest first, each with the LSN at which the log then ended.
@@ -61,7 +90,11 @@ impl Approval {
                 || is_sent(info, rule, name) && !past.is_renamed((*number, name), rule)
         };
         let named = rule.columns.iter().chain(&rule.hash).chain(&rule.key).cloned().collect();
-        Self { named: Some(named), ..Self::select(info, is_wanted) }
+        Self {
+            named: Some(named),
+            protection: Protection::new(rule),
+            ..Self::select(info, is_wanted)
+        }
     }
 
     /// Approves the columns of a partition that are approved in its partitioned table, `root`. The
@@ -81,6 +114,7 @@ impl Approval {
             shape: logged.map(describe).collect(),
             last_number: info.last_number,
             named: None,
+            protection: None,
         }
     }
 
@@ -93,6 +127,13 @@ impl Approval {
             numbers.contains(number)
                 || lists.is_some_and(|(now, before)| now.contains(name) && !before.contains(name))
         });
+        self
+    }
+
+    /// Keeps only the columns and names that `old` has too.
+    pub(super) fn keep_only(mut self, old: &Self) -> Self {
+        self.columns.retain(|(number, _)| old.has(*number));
+        self.named = self.named.zip(old.named.as_ref()).map(|(now, before)| &now & before);
         self
     }
 
@@ -136,19 +177,31 @@ impl Approvals {
         self.latest().map(Approval::list_numbers).unwrap_or_default()
     }
 
+    /// Returns how the table was protected, if a rename has since taken it out of that rule.
+    pub(crate) fn find_former_entry(&self, table: &str) -> Option<&Protection> {
+        self.latest()?.protection.as_ref().filter(|it| !is_like(&it.entry, table))
+    }
+
     /// Transfers the latest approval to the table after a dump and restore, which can renumber the
-    /// columns. A dump has only their names, so nothing is approved if any of those has changed.
+    /// columns. A dump has only their names, so nothing is approved if any of those has changed,
+    /// and no name is approved under which a sink has left out another column.
     pub(crate) fn carry(&self, restored: &[Column]) -> Self {
         let has_same_names = |old: &&Approval| {
             old.shape.iter().map(|(_, name)| name).eq(restored.iter().map(|(_, name)| name))
         };
-        let Some(old) = self.latest().filter(has_same_names) else { return Self::default() };
-        let approved = old.shape.iter().zip(restored).filter(|(before, _)| old.has(before.0));
+        let Some(old) = self.latest().filter(has_same_names) else {
+            return Self { is_restored: true, ..Self::default() };
+        };
+        let is_approved = |(number, name): &Column| {
+            old.has(*number) && self.refused.iter().all(|it| it.1 != *name || old.has(it.0))
+        };
+        let approved = old.shape.iter().zip(restored).filter(|(before, _)| is_approved(before));
         let new = Approval {
             columns: approved.map(|(_, column)| column.clone()).collect(),
             shape: restored.to_vec(),
             last_number: 0,
             named: old.named.clone(),
+            protection: old.protection.clone(),
         };
         Self { all: vec![(0, new)], is_restored: true, ..Self::default() }
     }

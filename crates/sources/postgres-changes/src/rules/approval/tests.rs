@@ -19,6 +19,7 @@ fn approve(names: &str) -> Approval {
         shape: number(names),
         last_number: count(names),
         named: None,
+        protection: None,
     }
 }
 

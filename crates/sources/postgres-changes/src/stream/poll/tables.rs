@@ -83,6 +83,12 @@ impl Stream<'_> {
                     table = member.name.as_str(),
                     "capturing the changes of the table"
                 );
+                // The consumer's copy has the rows of the table that had this name. After a gap,
+                // that may be the same table, from a dump.
+                let mut others = self.tables.states.iter().filter(|(id, _)| **id != member.id);
+                if !has_gap && others.any(|(_, it)| it.list_names().any(|it| *it == member.name)) {
+                    self.tables.state_mut(member.id).needs_truncate = true;
+                }
                 self.record_definition(member);
                 self.apply_listing_remedy(member, remedy, true);
             }

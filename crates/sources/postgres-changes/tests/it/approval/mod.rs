@@ -3,6 +3,7 @@
 mod migrations;
 mod names;
 mod opening;
+mod withdrawal;
 
 use postrider_servers::postgres::{Options, Version};
 use postrider_source_postgres_changes::*;
