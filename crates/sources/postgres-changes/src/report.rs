@@ -14,7 +14,7 @@ use tokio_postgres::types::Type;
 
 use crate::publication::blocked::{self, BlockedTable};
 use crate::publication::comparison::Scope;
-use crate::publication::selection::{UncapturedKind, UncapturedTable};
+use crate::publication::selection::{ChosenTable, UncapturedKind, UncapturedTable};
 use crate::rules::approval;
 use crate::rules::approval::opening::NamedTables;
 use crate::session::checkpoints;
@@ -353,7 +353,15 @@ async fn advise_on_tables(shared: &SharedState, advice: &mut Advice) -> Result<(
             let notice = approval::describe_waiting(&info.name(), &waiting);
             advice.attention.push(notice.prefixed(&prefix));
         }
-        advice.weaker.extend(rights::advise(info, &matched.chosen.rule, &matched.key));
+        let ChosenTable { rule, history, .. } = &matched.chosen;
+        for (number, former) in history.past.protected.iter().filter(|it| rule.hash.contains(&it.1))
+        {
+            let mut own = info.columns.iter().filter(|it| it.number == *number);
+            let renamed = own.find(|it| !rule.is_protected(&it.name) && !info.is_key(&it.name));
+            let notice = renamed.map(|column| approval::describe_renamed(former, &column.name));
+            advice.attention.extend(notice.map(|notice| notice.prefixed(&prefix)));
+        }
+        advice.weaker.extend(rights::advise(info, rule, &matched.key));
         for note in matched.notes {
             // The events lack an operation that nobody has left out.
             let is_loss = note.code == Some(codes::TABLES_UNPUBLISHED);

@@ -52,11 +52,14 @@ const ANCESTORS: &str = "WITH RECURSIVE up (id, parent) AS (
 
 /// Reads the `change_setup` rows of the tables `$1`. After a dump and restore, a row is matched to
 /// its table by name. The result then includes that table's columns, whose numbers may have
-/// changed. A row of the kind `refused` comes before that of the kind `approved`.
+/// changed, and the numbers of its generated ones. A row of the kind `refused` comes before that of
+/// the kind `approved`.
 const RECORDS: &str = concat!(
     "SELECT r.state, r.id, r.kind, CASE WHEN NOT r.is_here THEN (SELECT coalesce(json_agg(
             json_build_array(attnum, attname) ORDER BY attnum), '[]')::text
-        FROM pg_attribute WHERE attrelid = r.id AND attnum > 0 AND NOT attisdropped) END
+        FROM pg_attribute WHERE attrelid = r.id AND attnum > 0 AND NOT attisdropped) END,
+        CASE WHEN NOT r.is_here THEN ARRAY(SELECT attnum FROM pg_attribute
+            WHERE attrelid = r.id AND attgenerated <> '') END
     FROM (SELECT s.state::text, s.kind, h.is_here,
             CASE WHEN h.is_here THEN s.relation ELSE (SELECT c.oid FROM pg_class AS c
                 JOIN pg_namespace AS n ON n.oid = c.relnamespace
@@ -269,7 +272,7 @@ pub(crate) async fn read(
                 }
                 ("approved", Some(columns)) => {
                     history.approvals.all = parse_row::<Approvals>(&row)?.all;
-                    history.approvals = history.approvals.carry(&columns);
+                    history.approvals = history.approvals.carry(&columns, &row.cell::<Vec<_>>(4)?);
                 }
                 ("refused", _) => {
                     history.approvals.refused = parse_row::<RefusedColumns>(&row)?.columns;

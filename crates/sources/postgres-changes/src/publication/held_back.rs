@@ -5,13 +5,15 @@
 
 use std::collections::BTreeSet;
 
-use postrider_core::Result;
+use postrider_core::{Error, Result};
 
+use crate::codes;
 use crate::config::TableConfigs;
+use crate::publication::comparison::Scope;
 use crate::publication::matched::MatchedTable;
-use crate::rules::approval::opening::NamedTables;
+use crate::rules::approval::opening::{self, NamedTables};
 use crate::rules::approval::{self, Approval};
-use crate::rules::stored_rules;
+use crate::rules::{is_any_like, stored_rules};
 use crate::shared::{RuleContext, SharedState};
 
 /// What messages say after naming a table that is held back.
@@ -38,6 +40,37 @@ pub(crate) fn find_reason(
         let columns = table.approve_all().list_new(&BTreeSet::new());
         format!("nobody has approved its columns {columns:?}")
     })
+}
+
+/// Refuses rules that protect nothing in place of stored ones that do, while a column waits for its
+/// approval. People remove a `hide` whose column is gone, and do not mean to send its successor.
+pub(crate) async fn refuse_release(
+    context: &RuleContext<'_>,
+    is_approved_now: impl Fn(&MatchedTable) -> bool,
+) -> Result<()> {
+    let stored = stored_rules::find(context).await?;
+    let Some(stored) = stored.filter(|it| it.protects() && !context.protects()) else {
+        return Ok(());
+    };
+    opening::approve_published(context).await?;
+    for table in context.select(Scope::All).await?.matched {
+        let name = table.info.name();
+        let rule = stored.tables.find(&[&name]).filter(|_| !is_any_like(&stored.exclude, &name));
+        let mut waiting = table.approve_all().list_new(&table.list_approved());
+        waiting.retain(|column| rule.is_some_and(|rule| rule.has_column(column)));
+        if !waiting.is_empty() && !is_approved_now(&table) {
+            return Err(Error::permanent(format!(
+                "this file no longer protects anything, so it would send the columns {waiting:?} \
+                 of table {name:?}, which nobody has approved"
+            ))
+            .with_remedy(format!(
+                "add each private one to `hide`, or send them all with {}",
+                approval::format_command(&name)
+            ))
+            .with_code(codes::TABLES_PRIVACY));
+        }
+    }
+    Ok(())
 }
 
 impl MatchedTable {
@@ -86,8 +119,8 @@ impl Approver {
         if table.is_approved() {
             let old = &table.chosen.history.approvals;
             let mut new = table.approve_all().keep_known(old);
-            let former = old.find_former_entry(&table.info.name());
-            new.protection = former.filter(|_| !table.chosen.is_exact).cloned().or(new.protection);
+            let former = old.find_former_filter(&table.info.name());
+            new.filter = former.filter(|_| !table.chosen.is_exact).cloned().or(new.filter);
             return Some(new);
         }
         let is_newly_named = table.chosen.is_exact && !self.known.contains(&table.info.name());

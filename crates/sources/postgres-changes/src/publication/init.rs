@@ -10,7 +10,7 @@ use postrider_core::{Error, ErrorKind, Result};
 use crate::catalog::history;
 use crate::config::TableConfigs;
 use crate::publication::comparison::Selection;
-use crate::publication::held_back::Approver;
+use crate::publication::held_back::{self, Approver};
 use crate::publication::matched::MatchedTable;
 use crate::publication::script;
 use crate::rules::approval::opening::{self, NamedTables};
@@ -35,6 +35,10 @@ pub(crate) enum Actor<'a> {
 }
 
 impl Actor<'_> {
+    fn approves(self, table: &MatchedTable) -> bool {
+        matches!(self, Self::Person { tables, .. } if tables.iter().any(|it| is_named(table, it)))
+    }
+
     /// Refuses a name that is probably misspelt. An excluded table is accepted, and stays excluded.
     fn check_names(self, selection: &Selection, exclude: &[String]) -> Result<()> {
         let Self::Person { tables, .. } = self else { return Ok(()) };
@@ -80,6 +84,7 @@ async fn try_once(shared: &SharedState, rules: &Arc<TableConfigs>, actor: Actor<
     past::record(&context).await?;
     let mut selection = context.select_for_init().await?;
     actor.check_names(&selection, &context.exclude)?;
+    held_back::refuse_release(&context, |table| actor.approves(table)).await?;
     let mut approvals = Vec::new();
     let mut named = None;
     if context.protects() {
@@ -119,12 +124,8 @@ fn keep_approved(
 ) -> Vec<(u32, Approvals)> {
     let mut approvals = Vec::new();
     matched.retain(|table| {
-        let new = match actor {
-            Actor::Person { tables, .. } if tables.iter().any(|name| is_named(table, name)) => {
-                Some(table.approve_all())
-            }
-            _ => approver.approve(table),
-        };
+        let new =
+            if actor.approves(table) { Some(table.approve_all()) } else { approver.approve(table) };
         let Some(new) = new else { return false };
         let columns = new.list_new(&table.list_approved());
         if let Actor::Person { report, .. } = actor

@@ -44,7 +44,9 @@ use crate::catalog::TableInfo;
 use crate::config::TableConfig;
 use crate::publication::member::is_sent;
 use crate::rules::past::Column;
-pub(crate) use messages::{VALUES_LEFT_OUT, describe, describe_waiting, format_command};
+pub(crate) use messages::{
+    VALUES_LEFT_OUT, describe, describe_renamed, describe_waiting, format_command,
+};
 use order::ColumnOrder;
 pub(crate) use record::{Approval, Approvals};
 pub(crate) use withdrawal::withdraw_approvals;

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::codes;
 use crate::config::TableConfigs;
+use crate::publication::held_back;
 use crate::rules::approval::{opening, withdraw_approvals};
 use crate::rules::guard::RuleView;
 use crate::rules::matching::check_partitions;
@@ -112,6 +113,7 @@ impl SharedState {
             let statements = self.with_rules(&rules).plan_store().await?.join(";\n");
             past::record(&self.with_rules(&rules)).await?;
             opening::approve_published(&self.with_rules(&rules)).await?;
+            held_back::refuse_release(&self.with_rules(&rules), |_| false).await?;
             withdraw_approvals(&self.with_rules(&rules)).await?;
             self.store.connections().run_batch("store the entries", statements).await?;
             self.record_stored(&rules);

@@ -44,7 +44,8 @@ async fn a_column_that_is_sent_after_a_correction_reaches_the_copy() {
     fixture.sql.run(sql).await;
     assert_eq!(consumer.take(1).await[0]["after"], json!({"id": 2}));
     consumer.kill();
-    consumer.source.replace_tables(TableConfigs(vec![TableConfig::new("public.*")])).await.unwrap();
+    consumer.source.set_tables(TableConfigs(vec![TableConfig::new("public.*")])).unwrap();
+    approve_all(&consumer.source).await;
     assert_eq!(consumer.take_ops(2).await, ["read 1", "read 2"]);
     assert_eq!(consumer.replica, fixture.read_rows("client").await);
 }

@@ -107,7 +107,7 @@ async fn init_and_reload_refuse_an_entry_or_a_name_that_can_never_apply() {
         (vec![all(), person().topic("people")], 1),
     ] {
         let source = open(tables);
-        source.prepare().await.unwrap();
+        approve_all(&source).await;
         let weaker = source.advice(&source.report().await.unwrap()).await.unwrap().weaker;
         let idle = weaker.iter().filter(|text| text.contains("has no effect so far"));
         assert_eq!(idle.count(), warnings, "{weaker:?}");
@@ -157,7 +157,7 @@ async fn a_file_that_no_init_has_seen_can_be_stricter_but_not_laxer_or_misspelt(
 }
 
 #[tokio::test]
-async fn a_child_is_judged_by_its_parents_entry_and_an_excluded_table_waits() {
+async fn a_child_is_judged_by_its_parents_entry_and_an_excluded_table_is_left_out() {
     let child = "CREATE SCHEMA old; CREATE TABLE old.guest (PRIMARY KEY (id)) INHERITS (person)";
     let fixture = create(&[PERSON, child].concat()).await;
     let entries = || [TableConfig::new("old.*"), hiding("public.person", &["password"])];
@@ -172,7 +172,7 @@ async fn a_child_is_judged_by_its_parents_entry_and_an_excluded_table_waits() {
     fixture.sql.run(&insert(2)).await;
     let without = stream_only(entries()).exclude(texts(&["old.g*"]));
     fixture.open(without).await.prepare().await.unwrap();
-    assert!(find_refusal(&mut consumer).await.contains("\"old.guest\" would send its rows"));
+    pass_changes(&fixture, &mut consumer).await;
 }
 
 #[tokio::test]

@@ -31,33 +31,20 @@ pub(crate) struct Approval {
     /// The names in the rule's `columns`, `hash` and `key`. A stored record may lack them.
     #[serde(default)]
     pub(super) named: Option<BTreeSet<String>>,
-    /// How the rule has protected the approved columns, if it had a hash or a filter.
+    /// The columns that are approved only as hashes.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) hashed: BTreeSet<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) protection: Option<Protection>,
+    pub(crate) filter: Option<ApprovedFilter>,
 }
 
-/// The hashes and the filter of the `[[source.table]]` rule under which a table was approved.
+/// The filter of the `[[source.table]]` rule under which a table was approved.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Protection {
+pub(crate) struct ApprovedFilter {
     /// The rule's `name`.
     pub(super) entry: String,
-    hash: Vec<String>,
     /// The filter's hash, because its text may be private.
-    filter: Option<String>,
-}
-
-impl Protection {
-    fn new(rule: &TableConfig) -> Option<Self> {
-        let filter = rule.filter.as_deref().map(hash_filter);
-        let protects = filter.is_some() || !rule.hash.is_empty();
-        protects.then(|| Self { entry: rule.name.clone(), hash: rule.hash.clone(), filter })
-    }
-
-    /// Returns whether `rule` has this filter, and shows none of the hashed columns.
-    pub(super) fn is_kept_by(&self, rule: &TableConfig) -> bool {
-        self.hash.iter().all(|name| rule.is_protected(name))
-            && (self.filter.is_none() || self.filter == rule.filter.as_deref().map(hash_filter))
-    }
+    pub(super) hash: String,
 }
 
 /// The recent approvals of a table, oldest first, each with the LSN at which the log then ended.
@@ -85,14 +72,17 @@ pub(super) struct RelevantApprovals<'a> {
 impl Approval {
     /// Approves the columns that the table's `[[source.table]]` rule sends now.
     pub(crate) fn new(info: &TableInfo, rule: &TableConfig, past: &Past) -> Self {
-        let is_wanted = |ColumnInfo { name, number, .. }: &ColumnInfo| {
-            info.is_key(name)
-                || is_sent(info, rule, name) && !past.is_renamed((*number, name), rule)
+        let is_renamed = |it: &ColumnInfo| past.is_renamed((it.number, &it.name), rule);
+        let is_wanted = |it: &ColumnInfo| {
+            info.is_key(&it.name) || is_sent(info, rule, &it.name) && !is_renamed(it)
         };
-        let named = rule.columns.iter().chain(&rule.hash).chain(&rule.key).cloned().collect();
+        let hashed =
+            info.columns.iter().filter(|it| rule.hash.contains(&it.name) || is_renamed(it));
+        let filter = rule.filter.as_deref().map(hash_filter);
         Self {
-            named: Some(named),
-            protection: Protection::new(rule),
+            named: Some(rule.columns.iter().chain(&rule.hash).chain(&rule.key).cloned().collect()),
+            hashed: hashed.map(|it| it.name.clone()).collect(),
+            filter: filter.map(|hash| ApprovedFilter { entry: rule.name.clone(), hash }),
             ..Self::select(info, is_wanted)
         }
     }
@@ -100,10 +90,13 @@ impl Approval {
     /// Approves the columns of a partition that are approved in its partitioned table, `root`. The
     /// two have the same names, but other numbers.
     pub(crate) fn inherit(partition: &TableInfo, root: &TableInfo, approvals: &Approvals) -> Self {
-        let numbers = approvals.list_numbers();
-        Self::select(partition, |column| {
+        let is_in = |numbers: &BTreeSet<i16>, column: &ColumnInfo| {
             root.find_column(&column.name).is_some_and(|own| numbers.contains(&own.number))
-        })
+        };
+        let (numbers, hashed) = (approvals.list_numbers(), approvals.list_hashed());
+        let hashed = partition.columns.iter().filter(|column| is_in(&hashed, column));
+        let hashed = hashed.map(|column| column.name.clone()).collect();
+        Self { hashed, ..Self::select(partition, |column| is_in(&numbers, column)) }
     }
 
     fn select(info: &TableInfo, is_approved: impl Fn(&ColumnInfo) -> bool) -> Self {
@@ -113,8 +106,7 @@ impl Approval {
             columns: info.columns.iter().filter(|it| is_approved(it)).map(describe).collect(),
             shape: logged.map(describe).collect(),
             last_number: info.last_number,
-            named: None,
-            protection: None,
+            ..Self::default()
         }
     }
 
@@ -130,9 +122,12 @@ impl Approval {
         self
     }
 
-    /// Keeps only the columns and names that `old` has too.
+    /// Keeps only the columns and names that `old` has too, and no column that it has only as a hash.
     pub(super) fn keep_only(mut self, old: &Self) -> Self {
-        self.columns.retain(|(number, _)| old.has(*number));
+        self.columns.retain(|(number, name)| {
+            let mut same = old.columns.iter().filter(|it| it.0 == *number);
+            same.any(|it| !old.hashed.contains(&it.1) || self.hashed.contains(name))
+        });
         self.named = self.named.zip(old.named.as_ref()).map(|(now, before)| &now & before);
         self
     }
@@ -177,32 +172,38 @@ impl Approvals {
         self.latest().map(Approval::list_numbers).unwrap_or_default()
     }
 
-    /// Returns how the table was protected, if a rename has since taken it out of that rule.
-    pub(crate) fn find_former_entry(&self, table: &str) -> Option<&Protection> {
-        self.latest()?.protection.as_ref().filter(|it| !is_like(&it.entry, table))
+    /// Returns the columns that are approved now, but only as hashes.
+    pub(crate) fn list_hashed(&self) -> BTreeSet<i16> {
+        let Some(latest) = self.latest() else { return BTreeSet::new() };
+        let hashed = latest.columns.iter().filter(|(_, name)| latest.hashed.contains(name));
+        hashed.map(|(number, _)| *number).collect()
+    }
+
+    /// Returns the approved filter, if a rename has since taken the table out of that rule.
+    pub(crate) fn find_former_filter(&self, table: &str) -> Option<&ApprovedFilter> {
+        self.latest()?.filter.as_ref().filter(|it| !is_like(&it.entry, table))
     }
 
     /// Transfers the latest approval to the table after a dump and restore, which can renumber the
     /// columns. A dump has only their names, so nothing is approved if any of those has changed,
     /// and no name is approved under which a sink has left out another column.
-    pub(crate) fn carry(&self, restored: &[Column]) -> Self {
-        let has_same_names = |old: &&Approval| {
-            old.shape.iter().map(|(_, name)| name).eq(restored.iter().map(|(_, name)| name))
+    /// `generated` has the numbers of the generated columns, which `shape` may lack.
+    pub(crate) fn carry(&self, restored: &[Column], generated: &[i16]) -> Self {
+        let unapproved = Self { is_restored: true, ..Self::default() };
+        let Some(old) = self.latest() else { return unapproved };
+        let mut shape = restored.to_vec();
+        shape.retain(|(at, name)| {
+            !generated.contains(at) || old.shape.iter().any(|it| it.1 == *name)
+        });
+        if old.shape.iter().map(|it| &it.1).ne(shape.iter().map(|it| &it.1)) {
+            return unapproved;
+        }
+        let is_approved = |(_, name): &&Column| {
+            old.columns.iter().any(|it| it.1 == *name)
+                && self.refused.iter().all(|it| it.1 != *name || old.has(it.0))
         };
-        let Some(old) = self.latest().filter(has_same_names) else {
-            return Self { is_restored: true, ..Self::default() };
-        };
-        let is_approved = |(number, name): &Column| {
-            old.has(*number) && self.refused.iter().all(|it| it.1 != *name || old.has(it.0))
-        };
-        let approved = old.shape.iter().zip(restored).filter(|(before, _)| is_approved(before));
-        let new = Approval {
-            columns: approved.map(|(_, column)| column.clone()).collect(),
-            shape: restored.to_vec(),
-            last_number: 0,
-            named: old.named.clone(),
-            protection: old.protection.clone(),
-        };
+        let columns = restored.iter().filter(is_approved).cloned().collect();
+        let new = Approval { columns, shape, last_number: 0, ..old.clone() };
         Self { all: vec![(0, new)], is_restored: true, ..Self::default() }
     }
 

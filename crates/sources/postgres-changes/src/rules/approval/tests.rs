@@ -18,8 +18,7 @@ fn approve(names: &str) -> Approval {
         columns: number(names).into_iter().filter(|(_, name)| name != "secret").collect(),
         shape: number(names),
         last_number: count(names),
-        named: None,
-        protection: None,
+        ..Approval::default()
     }
 }
 
@@ -155,8 +154,10 @@ fn a_later_init_adds_only_what_the_rule_newly_names() {
 #[test]
 fn a_dump_keeps_an_approval_only_if_the_table_has_the_same_names() {
     let old = Approvals { all: vec![(10, approve("_ id secret a"))], ..Approvals::default() };
-    assert_eq!(old.carry(&number("id secret a")).list_numbers(), BTreeSet::from([1, 3]));
+    assert_eq!(old.carry(&number("id secret a"), &[]).list_numbers(), BTreeSet::from([1, 3]));
+    let with_generated = old.carry(&number("id secret generated a"), &[3]);
+    assert_eq!(with_generated.list_numbers(), BTreeSet::from([1, 4]));
     for names in ["id a secret", "id secret a new", "id a"] {
-        assert!(old.carry(&number(names)).is_empty(), "{names}");
+        assert!(old.carry(&number(names), &[]).is_empty(), "{names}");
     }
 }

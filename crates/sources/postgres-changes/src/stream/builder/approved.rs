@@ -46,7 +46,7 @@ impl TableBuilder {
     ) -> Result<BuiltTable> {
         let Description { relation, current, origin } = description;
         let approvals = self.inherit_approval(table.id, history).await?;
-        let present = self.read_present(description, &table, past).await?;
+        let present = self.read_present(description, &table, past, &approvals).await?;
         let names = Vec::from_iter(relation.columns.iter().map(|column| column.name.as_str()));
         let sent = table.columns.iter().filter(|one| one.visibility != Visibility::Hidden);
         let wanted = Vec::from_iter(sent.map(|column| column.name.as_str()));
@@ -106,6 +106,7 @@ impl TableBuilder {
         description: Description<'_>,
         table: &Table,
         past: &TablePast,
+        approvals: &Approvals,
     ) -> Result<Option<PresentTable>> {
         let Some(info) = description.current else { return Ok(None) };
         let mut settled = BTreeSet::new();
@@ -122,7 +123,8 @@ impl TableBuilder {
                 }
             }
         }
-        let protected = list_protected(table, info, past);
+        // The rule that hashes a newly approved column may not have reached this relay yet.
+        let protected = &list_protected(table, info, past) | &approvals.list_hashed();
         Ok(Some(PresentTable::new(info, &table.rule, &settled, protected)))
     }
 

@@ -5,7 +5,7 @@
 //! If the comparison is postponed, the old metadata stays, and the next poll compares it again.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use postrider_core::Result;
 use postrider_postgres_replication::Lsn;
@@ -80,11 +80,8 @@ impl Stream<'_> {
             // A partition's columns have other numbers than those that were approved.
             let is_own = rule.filter.is_none() && member.name == member.root;
             let now = self.builder.list_approved(id);
-            for (table, approved) in [(old, &state.approved), (&new, &now)] {
-                let is_waiting =
-                    |at| is_own && approved.as_ref().is_some_and(|it| !it.contains(at));
-                let waiting = table.columns.iter().filter(|(number, _)| is_waiting(*number));
-                unsent.extend(waiting.map(|(_, column)| column.name.clone()));
+            if is_own {
+                unsent.extend(list_waiting([(old, &state.approved), (&new, &now)]));
             }
             let mut comparison = Comparison {
                 id,
@@ -196,6 +193,19 @@ fn list_brief_partitions(state: &TableState, new: &TableMetadata) -> Vec<SilentC
         alters_key: false,
     };
     gone.map(describe).collect()
+}
+
+/// Returns the names that only unapproved columns have had. Each table comes with its approved
+/// columns, if it needs an approval.
+fn list_waiting(tables: [(&TableMetadata, &Option<BTreeSet<i16>>); 2]) -> Vec<String> {
+    let (mut waiting, mut sent) = (BTreeSet::new(), BTreeSet::new());
+    for (table, approved) in tables {
+        for (number, column) in &table.columns {
+            let is_waiting = approved.as_ref().is_some_and(|all| !all.contains(number));
+            if is_waiting { &mut waiting } else { &mut sent }.insert(&column.name);
+        }
+    }
+    waiting.difference(&sent).map(|name| (*name).clone()).collect()
 }
 
 /// Returns the columns that are not sent. With a filter there are none, because the filter may

@@ -85,7 +85,12 @@ async fn a_file_that_starts_to_protect_keeps_what_was_sent_and_one_that_stops_se
     let row = json!({"id": 1, "name": "Grace", "password": "hunter2"});
     expect_only_known_columns(&fixture, &mut consumer, row).await;
 
-    source.replace_tables_and_exclude(open.tables, Vec::new()).await.unwrap();
+    let refusal = source.replace_tables_and_exclude(open.tables.clone(), Vec::new()).await;
+    assert!(refusal.unwrap_err().chain().contains("the columns [\"token\"]"));
+    consumer.source = fixture.open(open).await;
+    assert!(consumer.source.prepare().await.unwrap_err().chain().contains("--approve"));
+    approve_all(&consumer.source).await;
+    consumer.kill();
     let event = consumer.take(1).await.remove(0);
     assert_eq!((&event["op"], &event["after"]["token"]), (&json!("read"), &json!("x")));
 }

@@ -59,6 +59,45 @@ async fn a_renamed_table_is_sent_only_while_it_keeps_its_hash() {
 }
 
 #[tokio::test]
+async fn a_column_that_was_approved_as_a_hash_is_not_sent_in_clear_text() {
+    let hashing = |name| configure([TableConfig::new("public.person").hash(texts(&[name]))]);
+    let (fixture, mut consumer) = start(PERSON, hashing("password").hash_secret("k")).await;
+    consumer.kill();
+    let migration = "ALTER TABLE person RENAME password TO legacy; ALTER TABLE person ADD pin text";
+    fixture.sql.run(migration).await;
+    consumer.source.set_tables(hashing("pin").tables).unwrap();
+    consumer.source.prepare().await.unwrap();
+    fixture.sql.run("INSERT INTO person VALUES (2, 'Bob', 'hunter2', 'hunter2')").await;
+    expect_no_leak(&mut consumer, "2", "hunter2").await;
+    assert!(consumer.list_attention().await.concat().contains("[\"legacy\"]"));
+}
+
+#[tokio::test]
+async fn an_interrupted_init_lets_no_relay_show_a_column_that_it_hashes() {
+    let (fixture, mut consumer) = start(PERSON, configure_hiding()).await;
+    consumer.kill();
+    let keep = "CREATE TEMP TABLE old AS SELECT state FROM postrider.change_setup
+        WHERE kind = 'entries'; ALTER TABLE person ADD pin text DEFAULT 'PRIVATE'";
+    fixture.sql.run(keep).await;
+    let entry = configure_hiding().tables.0.remove(0).hash(texts(&["pin"]));
+    fixture.open(configure([entry]).hash_secret("k")).await.prepare().await.unwrap();
+    let undo = "UPDATE postrider.change_setup SET state = (TABLE old) WHERE kind = 'entries';
+        INSERT INTO person VALUES (2)";
+    fixture.sql.run(undo).await;
+    expect_no_leak(&mut consumer, "2", "PRIVATE").await;
+}
+
+#[tokio::test]
+async fn a_table_that_was_excluded_is_not_published_by_an_older_file() {
+    let fixture = Fixture::new(&format!("{PERSON}; CREATE TABLE note (id int PRIMARY KEY)")).await;
+    for exclude in [&[][..], &["public.note"], &[]] {
+        fixture.open(configure_hiding().exclude(texts(exclude))).await.prepare().await.unwrap();
+    }
+    let published = "SELECT string_agg(tablename, ' ') FROM pg_publication_tables";
+    assert_eq!(fixture.sql.read(published).await, "person");
+}
+
+#[tokio::test]
 async fn after_a_restore_no_column_gets_an_approval_by_its_name() {
     let tables = format!("{PERSON}; ALTER TABLE person ADD note text");
     let replace = "ALTER TABLE person DROP note, ADD note text DEFAULT 'PRIVATE';
@@ -88,4 +127,32 @@ async fn a_relay_starts_with_init_after_a_hidden_column_was_dropped() {
     fixture.sql.run("ALTER TABLE person DROP password; INSERT INTO person VALUES (2)").await;
     consumer.source.prepare_unattended().await.unwrap();
     assert_eq!(consumer.take_ops(1).await, ["insert 2"]);
+}
+
+#[tokio::test]
+async fn a_hashed_column_that_takes_a_listed_name_is_reported_and_not_shown() {
+    let entry = TableConfig::new("public.*").columns(texts(&["name", "password"]));
+    let config = configure([entry.hash(texts(&["password"]))]).hash_secret("k");
+    let (fixture, mut consumer) = start(PERSON, config).await;
+    let migration = "ALTER TABLE person DROP name; ALTER TABLE person RENAME password TO name;
+        INSERT INTO person VALUES (2, 'hunter2')";
+    fixture.sql.run(migration).await;
+    expect_no_leak(&mut consumer, "2", "hunter2").await;
+    assert!(consumer.list_attention().await.concat().contains("is now \"name\""));
+}
+
+#[tokio::test]
+async fn a_column_that_gets_its_name_back_returns_to_the_copy() {
+    let entry = TableConfig::new("public.person").columns(texts(&["name"]));
+    let (fixture, mut consumer) = start(PERSON, configure([entry])).await;
+    let expand = "ALTER TABLE person RENAME name TO old; ALTER TABLE person ADD name text;
+        UPDATE person SET id = 1";
+    let undo = "ALTER TABLE person DROP name; ALTER TABLE person RENAME old TO name";
+    for (migration, row) in [(expand, json!({"id": 1})), (undo, json!({"id": 1, "name": "Ada"}))] {
+        fixture.sql.run(migration).await;
+        while consumer.replica["1"] != row {
+            consumer.take(1).await;
+        }
+        consumer.finish_snapshots().await;
+    }
 }
