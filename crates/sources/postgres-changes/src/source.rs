@@ -163,8 +163,8 @@ impl PostgresChanges {
     /// the tables that change, a few at a time. The role must own them and needs CREATE on the
     /// database. Writers don't wait for it.
     ///
-    /// If the rules protect anything, it approves what `postrider init` does: at first all that they
-    /// describe, and later only the tables and columns that they newly name.
+    /// If the rules protect anything, it approves what `postrider init` does: at first all that
+    /// they describe, and later only the tables and columns that they newly name.
     ///
     /// # Errors
     /// `Permanent` with the remedy if the settings don't fit the tables; `Transient` when the

@@ -68,8 +68,8 @@ impl PresentMember {
         missing.any(|it| can_publish(&it.generated, version) && is_sent(info, rule, &it.name))
     }
 
-    /// Returns whether the publication lacks a column that the rule sends, or has a row filter other
-    /// than `filter`. A publication of the first edition can have a row filter without a
+    /// Returns whether the publication lacks a column that the rule sends, or has a row filter
+    /// other than `filter`. A publication of the first edition can have a row filter without a
     /// `MemberRecord`. Such a row filter is taken to equal `filter`.
     pub(crate) fn is_narrower(
         &self,

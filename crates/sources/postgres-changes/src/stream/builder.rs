@@ -76,7 +76,7 @@ pub(super) struct TableBuilder {
     system: u64,
     /// The `[[source.table]]` rules as of the last catalog poll.
     pub(super) rules: Arc<TableConfigs>,
-    /// Whether only approved columns are sent, as of the last catalog poll. `None` before the first.
+    /// Whether only approved columns are sent, as of the last catalog poll, if there was one.
     needs_approval: Option<bool>,
     edition: Edition,
     /// The topics of the captured tables, as of the last catalog poll.

@@ -30,7 +30,8 @@ pub(crate) fn describe_waiting(table: &str, columns: &[String]) -> Notice {
     ))
 }
 
-/// Says that a hashed column is not sent under its new name. It continues a sentence about the table.
+/// Says that a hashed column is not sent under its new name. It continues a sentence about the
+/// table.
 pub(crate) fn describe_renamed(former: &str, name: &str) -> Notice {
     let problem = format!("the hashed column {former:?} is now {name:?}, so it is not sent");
     let remedy = "add its new name to `hash`, and run postrider init and postrider reload";

@@ -122,7 +122,7 @@ impl Approval {
         self
     }
 
-    /// Keeps only the columns and names that `old` has too, and no column that it has only as a hash.
+    /// Keeps only the columns and names that `old` has too, and shows none that it only hashes.
     pub(super) fn keep_only(mut self, old: &Self) -> Self {
         self.columns.retain(|(number, name)| {
             let mut same = old.columns.iter().filter(|it| it.0 == *number);
