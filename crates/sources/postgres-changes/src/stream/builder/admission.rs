@@ -93,8 +93,9 @@ fn check_protected(
 ) -> Result<()> {
     let rule = &table.rule;
     // A renamed table keeps its `[[source.table]]` rule, but that rule may now be meant for a new
-    // table of the old name.
-    let is_named = current.is_some_and(|info| info.name() == rule.name || info.root == rule.name);
+    // table of the old name. A new partition lacks the columns that its table has dropped, and
+    // shows only those that are approved there.
+    let is_named = current.is_some_and(|info| info.name() == rule.name);
     for name in rule.hide.iter().chain(&rule.hash) {
         let is_known = relation.columns.iter().any(|column| column.name == *name)
             || table.schema.numbers.iter().any(|(_, known)| known == name);

@@ -156,3 +156,15 @@ async fn a_column_that_gets_its_name_back_returns_to_the_copy() {
         consumer.finish_snapshots().await;
     }
 }
+
+#[tokio::test]
+async fn a_new_partition_is_sent_after_a_hidden_column_was_dropped() {
+    let tables = "CREATE TABLE person (id int PRIMARY KEY, password text) PARTITION BY LIST (id);
+        CREATE TABLE one PARTITION OF person FOR VALUES IN (1); INSERT INTO person VALUES (1)";
+    let config = configure([TableConfig::new("public.person").hide(texts(&["password"]))]);
+    let (fixture, mut consumer) = start(tables, config.partition_name(PartitionName::Leaf)).await;
+    let migration = "ALTER TABLE person DROP password, ADD pin text DEFAULT 'PRIVATE';
+        CREATE TABLE two PARTITION OF person DEFAULT; INSERT INTO person VALUES (2)";
+    fixture.sql.run(migration).await;
+    expect_no_leak(&mut consumer, "2", "PRIVATE").await;
+}
