@@ -57,8 +57,12 @@ fn causes_in_controls_and_between_relays_are_named() {
         let sql = format!("UPDATE postrider_record SET content = {to} WHERE {first}");
         database.execute_batch(&sql).expect(&sql);
     };
-    change("relay", "json_set(content, '$.setup.version', '9')");
-    installation.expect("relays.versions");
+    // A relay that has just reloaded may still write its report, which undoes the change.
+    eventually("the versions differ", || {
+        change("relay", "json_set(content, '$.setup.version', '9')");
+        let report = installation.examine();
+        matches!(report.list_alarms()[..], [one] if one["id"] == "relays.versions").then_some(())
+    });
     change("wanted", "'torn'");
     installation.expect("controls.read");
 }
