@@ -53,7 +53,7 @@ impl Comparison {
     pub(super) fn configure(&self, source: &str, sink: &str) {
         let config = format!(
             "[source]\n{source}\n[admin]\nlisten = 'off'\n[relay]\nretention = 'off'\n\
-             [[sink]]\nkind = 'jsonl'\nname = 'env:SINK'\npath = 'events.jsonl'\n{sink}\n"
+             [[sink]]\nkind = 'jsonl'\nname = 'env:SINK'\npath = 'env:SINK_FILE'\n{sink}\n"
         );
         self.home.write("postrider.toml", config);
     }
@@ -63,7 +63,8 @@ impl Comparison {
             Build::Released => prepare_program(&self.binary, &self.home),
             Build::Current => prepare_program(env!("CARGO_BIN_EXE_postrider"), &self.home),
         };
-        command.args(args).env("SINK", sink);
+        // With one file, each sink would look like the other under a new name.
+        command.args(args).env("SINK", sink).env("SINK_FILE", format!("{sink}.jsonl"));
         command
     }
 
@@ -84,7 +85,7 @@ impl Comparison {
 
     /// Returns what the running relay has written.
     pub(super) fn read_output(&self) -> String {
-        self.home.read_lines("events.jsonl")
+        ["a.jsonl", "b.jsonl"].map(|file| self.home.read_lines(file)).concat()
     }
 
     /// Runs a relay until `wait` returns, and takes its events.
@@ -93,7 +94,7 @@ impl Comparison {
         wait();
         stop(relay);
         let events = self.read_output().lines().map(Delivered::parse).collect();
-        self.home.write("events.jsonl", "");
+        self.home.write(&format!("{sink}.jsonl"), "");
         events
     }
 
