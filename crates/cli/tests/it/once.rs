@@ -244,7 +244,7 @@ mod postgres {
         home.postrider(&["init"]).expect(0);
         sql("CREATE TABLE box (
                 id bigserial PRIMARY KEY, key text, topic text, type text, payload text);
-            SELECT postrider.adopt_table('box')");
+            SELECT postrider.adopt_table('box', add_columns => false)");
         configure(&home, &format!("{source}\noutbox = 'box'"), &receiver);
         let insert = |n| format!("INSERT INTO box VALUES (DEFAULT, 'k{n}', 't', 'T', '#{n}#')");
         sql(&format!("BEGIN; {}; PREPARE TRANSACTION 'open'", insert(0)));

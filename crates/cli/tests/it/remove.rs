@@ -175,7 +175,7 @@ fn adopted_tables_and_other_objects_in_the_schema_stay() {
     let before = sql(OBJECTS);
     let own = init("postgres-feed", &database.url(), "");
     sql("SELECT postrider.adopt_table('a', add_columns => true);
-        SELECT postrider.adopt_table('b', '{\"number\": \"n\"}')");
+        SELECT postrider.adopt_table('b', '{\"number\": \"n\"}', add_columns => false)");
     own.postrider(REMOVE).expect(0);
     for table in ["a", "b"] {
         let insert = format!(

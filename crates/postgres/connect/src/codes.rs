@@ -109,10 +109,6 @@ postrider_core::codes! {
             or "end the session that holds the locks";
         Advice Problem POSTGRES_NUMBERS "postgres.numbers" "the feed stops to avoid skipping rows"
             or "run the repair in the message, usually renumber(), then restart the relay";
-        Advice Problem POSTGRES_DELETED_ROWS "postgres.deleted-rows"
-            "rows of an adopted table are deleted before the feed reads them, so their events are \
-                lost"
-            or "read the table from the log, with kind = \"postgres-wal\"";
         Advice Problem POSTGRES_PUBLIC "postgres.public"
             "every role that may use the schema can append and delete events"
             or "run postrider init as the outbox's owner";
@@ -168,6 +164,9 @@ postrider_core::codes! {
             or "transfer the object to the outbox's owner, or pass trust_owner => true";
         Advice Problem ADOPTED_DELETES "adopted.deletes" "the table grows without limit"
             or "remove the reported obstacle, or review it and call adopt_table again";
+        Advice Problem ADOPTED_TRIGGERS "adopted.triggers"
+            "a row that the application deletes before its delivery can be lost"
+            or "run postrider init, or the statement in the message";
         Advice Problem ADOPTED_COLUMNS "adopted.columns"
             "the columns that adopt_table added were changed, and the relay waits"
             or "restore the definitions of postrider_xid and postrider_seq";

@@ -220,6 +220,7 @@ pub const ROUTINE_PHRASES: &[(&str, &Code)] = &[
     ("now belongs to another table", codes::ADOPTED_REPLACED),
     ("which was adopted as outbox", codes::ADOPTED_REPLACED),
     ("no longer fits", codes::ADOPTED_MAPPING),
+    ("are not kept for delivery", codes::ADOPTED_TRIGGERS),
     ("are stopped: ", codes::ADOPTED_DELETES),
     ("has no time zone and ", codes::ADOPTED_TIME_ZONE),
     ("follows the settings of each session", codes::ADOPTED_KEY_TEXT),
@@ -229,7 +230,6 @@ pub const ROUTINE_PHRASES: &[(&str, &Code)] = &[
     ("only if writers lock the key first", codes::ADOPTED_LIMITS),
     ("has no transaction ids", codes::ADOPTED_LIMITS),
     ("was set by hand, or taken", codes::ADOPTED_LIMITS),
-    (": if its slot is lost", codes::ADOPTED_LIMITS),
     ("Postrider deletes no rows from it", codes::ADOPTED_LIMITS),
 ];
 

@@ -1,4 +1,5 @@
--- Removes what only upgrades beside running programs of versions 12 to 22 needed.
+-- Removes functions that are no longer called. Most served only upgrades beside running programs of
+-- versions 12 to 22.
 DO $do$
 DECLARE
     unused regprocedure;
@@ -9,7 +10,8 @@ BEGIN
         WHERE p.pronamespace = to_regnamespace({schema_ident_text})
             AND (replace(p.proname::text, '$pr', ''), oidvectortypes(p.proargtypes)) IN (
                 ('list_upgrade_notes', ''), ('renew_default_segments', ''),
-                ('set_default_segment', 'text'), ('watch_keys', 'text'), ('wake_relays', 'bigint'))
+                ('set_default_segment', 'text'), ('watch_keys', 'text'), ('wake_relays', 'bigint'),
+                ('count_deletes', 'text'), ('detach_view', 'text'))
             AND CASE WHEN EXISTS (SELECT FROM {schema}.routine)
                 THEN p.oid IN (SELECT o.oid FROM {schema}.own_routines() AS o)
                 ELSE pg_get_userbyid(p.proowner) = current_user

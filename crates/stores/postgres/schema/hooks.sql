@@ -178,6 +178,27 @@ BEGIN
 END
 $body$;
 
+-- Calls keep_deleted_rows for each adopted table, and returns a sentence for each table that it has
+-- repaired. It skips a table that is busy or belongs to another role, which `status` then reports.
+CREATE OR REPLACE FUNCTION {schema}.hook_add_triggers() RETURNS SETOF text
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    adoption {schema}.adopted%ROWTYPE;
+BEGIN
+    FOR adoption IN SELECT * FROM {schema}.adopted AS a WHERE {schema}.reads_kept_rows(a.outbox)
+        AND EXISTS (SELECT FROM {schema}.list_keep_triggers(a.outbox) AS t
+            WHERE t.state IS DISTINCT FROM 'A') ORDER BY a.outbox
+    LOOP
+        BEGIN
+            PERFORM {schema}.keep_deleted_rows(adoption.outbox);
+            RETURN NEXT format('gave %s the triggers that keep its deleted rows', adoption.source);
+        EXCEPTION WHEN lock_not_available OR insufficient_privilege THEN
+            RAISE WARNING '%', coalesce({schema}.find_keep_problem(adoption.outbox), SQLERRM);
+        END;
+    END LOOP;
+END
+$body$;
+
 -- Returns the milliseconds until an outbox's next event for later is due, or NULL if none waits.
 CREATE OR REPLACE FUNCTION {schema}.hook_find_due_ms(name text) RETURNS bigint
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
@@ -225,7 +246,8 @@ BEGIN
     FROM (VALUES ('{relay}'::text[], 'SELECT', '_later'), ('{}', NULL, '_later_lock'),
         ('{}', NULL, '_later_seq')) AS g (parts, privilege, suffix), {schema}.feed AS f
     WHERE f.outbox NOT IN (SELECT a.outbox FROM {schema}.adopted AS a);
-    RETURN QUERY SELECT '{}'::text[], NULL, a.outbox || '_candidate' FROM {schema}.adopted AS a
-    WHERE NOT a.columns;
+    RETURN QUERY SELECT '{}'::text[], NULL, a.outbox || s.suffix
+    FROM {schema}.adopted AS a, unnest(ARRAY['_candidate', '_kept', '_rows']) AS s (suffix)
+    WHERE s.suffix <> '_candidate' OR NOT a.columns;
 END
 $body$;

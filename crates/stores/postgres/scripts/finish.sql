@@ -17,5 +17,9 @@ BEGIN
     PERFORM {schema}.note_routines(existing_oids);
     PERFORM {schema}.apply_grants();
     PERFORM {schema}.save_setup();
+    -- This comes last, because writers of an adopted table wait from here until the commit.
+    IF {schema}.has_all_features() THEN
+        PERFORM {schema}.hook_add_triggers();
+    END IF;
 END
 $do$;

@@ -1,5 +1,5 @@
 -- Removes one outbox. If no other outbox remains in the schema, it also removes the shared objects.
--- It never uses CASCADE, so it fails if an object of the application depends on a removed object.
+-- It fails if an object of the application depends on a removed object.
 --
 -- Unless forced, the program first checks that all events were delivered. It then passes the
 -- outbox's row count in the setting postrider.counted.
@@ -48,9 +48,20 @@ BEGIN
                 WHERE t.outbox = {outbox_text};
         END IF;
         IF is_adopted THEN
-            -- Drop only Postrider's view of the adopted table. The view is already gone if the
+            -- Drop only Postrider's views of the adopted table. They are already gone if the
             -- application has dropped that table.
-            DROP VIEW IF EXISTS {schema}.{outbox};
+            DROP VIEW IF EXISTS {schema}.{outbox}, {schema}.{outbox_rows};
+            -- Only triggers can depend on this function.
+            DROP FUNCTION {schema}.{outbox_keep}() CASCADE;
+            IF current_setting('postrider.counted', true) <> '' THEN
+                IF (SELECT count(*) FROM {schema}.{outbox_kept})
+                    <> current_setting('postrider.counted')::bigint
+                THEN
+                    RAISE EXCEPTION 'rows were deleted from the table during the removal; stop its'
+                        ' writers, and let a relay deliver them' USING ERRCODE = 'PR007';
+                END IF;
+            END IF;
+            DROP TABLE {schema}.{outbox_kept};
         ELSIF is_full THEN
             LOCK TABLE {schema}.{outbox_later} IN ACCESS EXCLUSIVE MODE;
             IF current_setting('postrider.counted', true) <> ''
@@ -69,7 +80,8 @@ BEGIN
                     '_due', '_empty', '_ended', '_forgettable', '_passed', '_payload', '_place',
                     '_problem', '_prunable', '_prune', '_raise', '_read', '_tick', '_unaccounted']
                     || CASE WHEN is_adopted
-                    THEN ARRAY['_check', '_digest', '_drawing', '_ids', '_keys', '_note', '_row']
+                    THEN ARRAY['_check', '_check_kept', '_digest', '_drawing', '_ids', '_keys',
+                        '_note', '_row', '_row_id', '_row_seq', '_row_xid', '_save', '_uuid']
                     ELSE ARRAY['_append', '_append_alike', '_append_all', '_append_all_at',
                         '_append_at', '_append_json', '_append_json_at', '_append_later',
                         '_append_many', '_append_one', '_appended', '_cancel', '_claim',

@@ -3,13 +3,13 @@
 //! Invariant: an outbox that Postrider created gets none of these warnings.
 
 use postrider_core::{Level, Notice, Result};
-use postrider_postgres_session::{Connections, Param, ReadCell, only_row};
+use postrider_postgres_session::{Connections, Param};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use crate::error::{read_finding, read_notice};
+use crate::PostgresStore;
+use crate::error::read_notice;
 use crate::names::Names;
-use crate::{PostgresStore, codes};
 
 /// Lists the warnings about an adopted table. Reads only the catalogue, so it blocks no writer.
 const WARNINGS: &str = "SELECT {schema}.adopted_warnings($1, $2)";
@@ -37,25 +37,6 @@ pub async fn is_from_version_12(connections: &Connections, names: &Names) -> Res
 /// Raises PR010, with the remedy, if an adopted table can't be read. Takes a reader's lock.
 const CHECK: &str = "SELECT {schema}.{outbox_check}(NULL)";
 
-/// Has a row if the server counts more deletes (`$1`) than the rows that ticks have seen can
-/// explain; see `adopted/each/notes.sql`. It counts rows only if numbers are missing and
-/// something was deleted. Takes a reader's lock.
-const DELETED_UNSEEN: &str = "SELECT format('about %s rows of %s were deleted before the relay '
-        || 'could read them, so their events are lost', n.lost, a.source),
-    format('read the table from the log, with kind = \"postgres-wal\", or delete rows only after '
-        || 'their delivery. A DELETE that was rolled back can look the same. To end this report, '
-        || 'run SELECT %I.adopt_table(%L, %L, %L, %L)',
-        {schema_text}::text, a.source, a.mapping, a.columns::text, a.outbox)
-    FROM (SELECT * FROM {schema}.{outbox_tick} ORDER BY stamp DESC LIMIT 1) AS t
-    JOIN {schema}.key_digest AS k ON k.outbox = {outbox_text} AND k.stamp = t.stamp
-    JOIN {schema}.adopted AS a ON a.outbox = k.outbox
-    CROSS JOIN LATERAL (SELECT least(k.unseen, $1 - k.earlier_deletes + count(*) - k.seen) AS lost
-        FROM (SELECT FROM {schema}.{outbox} AS l WHERE k.unseen > 0 AND $1 > k.earlier_deletes
-            AND l.seq <= t.seq_hi
-            AND (l.xid IS NULL OR l.seq <= t.floor OR pg_visible_in_snapshot(l.xid, t.snap))
-            LIMIT 100000) AS present) AS n
-    WHERE k.since IS NOT NULL AND n.lost > 0";
-
 impl PostgresStore {
     /// Runs a statement that reads the outbox's rows. The store's other statements fail if row
     /// security would filter their rows. For an adopted table the policies apply instead, because
@@ -78,29 +59,6 @@ impl PostgresStore {
             return self.query_with_policies(action, sql, params).await;
         }
         rows
-    }
-
-    /// Reports rows of an adopted table that were deleted before the feed saw them.
-    pub(crate) async fn find_deleted_rows(&self) -> Result<Option<Notice>> {
-        if !self.inner.is_adopted {
-            return Ok(None);
-        }
-        let action = "look for deleted rows";
-        let found: Result<_> = async {
-            // The deletes are counted first, so that no row counts as both deleted and present.
-            let rows = self.query(action, "SELECT {schema}.count_deletes({outbox_text})", &[]);
-            let deletes: Option<i64> = only_row(&rows.await?)?.cell(0)?;
-            let rows =
-                self.query_with_policies(action, DELETED_UNSEEN, &[(&deletes, Type::INT8)]).await?;
-            rows.first().map(|row| read_finding(codes::POSTGRES_DELETED_ROWS, row)).transpose()
-        }
-        .await;
-        match found {
-            // A reader lacks the rights, and other checks report a table that can't be read.
-            Err(error) if !error.is_retryable() => Ok(None),
-            Err(error) if error.code() == Some(codes::ADOPTED_MAPPING) => Ok(None),
-            found => found,
-        }
     }
 
     /// Returns one sentence for each guarantee that is weaker because the feed reads an adopted

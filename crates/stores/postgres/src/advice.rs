@@ -161,14 +161,12 @@ impl PostgresStore {
     /// prepared or not, that have held key locks or uncommitted events for minutes, and sessions
     /// that hold key locks although they can't append. It reports tables whose triggers fail to
     /// append all changes. It also reports an adopted table that has an untrusted owner, hides rows
-    /// by row security, can't be pruned, or has its rows deleted before they are read.
+    /// by row security, can't be pruned, or lacks a trigger that keeps its deleted rows.
     ///
     /// # Errors
     /// `Transient` when the database can't be reached.
     pub async fn warnings(&self) -> Result<Vec<String>> {
-        let mut found = self.list_problems().await?;
-        found.extend(self.find_deleted_rows().await?);
-        Ok(Notice::into_texts(found))
+        self.list_problems().await.map(Notice::into_texts)
     }
 
     pub(crate) async fn list_problems(&self) -> Result<Vec<Notice>> {

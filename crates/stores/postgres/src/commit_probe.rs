@@ -219,7 +219,7 @@ mod tests {
         let adopt = format!(
             "CREATE SCHEMA shop;
             CREATE TABLE shop.t (id bigserial, key text, topic text, type text, payload text);
-            SELECT postrider.adopt_table('shop.t');
+            SELECT postrider.adopt_table('shop.t', add_columns => false);
             CREATE ROLE {role} LOGIN; SELECT postrider.grant_relay('{role}')"
         );
         database.psql(&adopt).unwrap();

@@ -23,7 +23,8 @@ const RECORD_BYTES: usize = 256;
 const ADOPTED_TABLE: &str = "(SELECT d.refobjid FROM pg_rewrite AS r JOIN pg_depend AS d
         ON d.classid = r.tableoid AND d.objid = r.oid AND d.refclassid = 'pg_class'::regclass
     WHERE r.ev_class = to_regclass({outbox_table_text}) AND r.rulename = '_RETURN'
-        AND d.refobjid <> r.ev_class LIMIT 1)";
+        AND d.refobjid <> r.ev_class AND d.refobjid IS DISTINCT FROM to_regclass({outbox_kept_text})
+        AND d.refobjid IS DISTINCT FROM to_regclass({outbox_rows_text}) LIMIT 1)";
 
 /// The names of one outbox.
 #[derive(Debug, Clone)]

@@ -23,13 +23,15 @@ const HAS_SCHEMA: &str = "SELECT count(*) = 2 FROM pg_class
 
 const HAS_OUTBOX: &str = "SELECT EXISTS (SELECT FROM {schema}.feed WHERE outbox = $1)";
 
-/// Asks whether the outbox is Postrider's own table. An adopted table is read through a view, and a
-/// removal keeps its rows.
-const HAS_OWN_TABLE: &str = "SELECT EXISTS (SELECT FROM pg_class
-    WHERE relnamespace = to_regnamespace({schema_ident_text}) AND relname = {outbox_text}
-        AND relkind = 'p')";
+/// Asks whether the outbox is Postrider's own table, and whether it has a table of kept rows. An
+/// adopted table is read through a view, and a removal loses only the rows that were kept for it.
+const HAS_TABLES: &str = "SELECT count(*) FILTER (WHERE relname = {outbox_text}) = 1,
+        count(*) FILTER (WHERE relname = {outbox_text} || '_kept') = 1
+    FROM pg_class WHERE relnamespace = to_regnamespace({schema_ident_text})
+        AND relkind IN ('p', 'r')";
 
 const COUNT_ROWS: &str = "SELECT count(*) FROM {schema}.{outbox}";
+const COUNT_KEPT_ROWS: &str = "SELECT count(*) FROM {schema}.{outbox_kept}";
 
 /// Describes the slots that have no reader, and the publication `$1`. The texts suggest no `DROP`
 /// statement, because nothing proves that these objects are unused.
@@ -98,11 +100,13 @@ impl Removal {
         Box::pin(async move {
             let action = "count the events";
             let connections = Connections::new(&self.options)?;
-            let rows = connections.query(action, &self.names.fill(HAS_OWN_TABLE), &[]).await?;
-            if !only_row(&rows)?.cell::<bool>(0)? {
-                return Ok(0);
-            }
-            let rows = connections.query(action, &self.names.fill(COUNT_ROWS), &[]).await?;
+            let rows = connections.query(action, &self.names.fill(HAS_TABLES), &[]).await?;
+            let sql = match (only_row(&rows)?.cell(0)?, only_row(&rows)?.cell(1)?) {
+                (true, _) => COUNT_ROWS,
+                (false, true) => COUNT_KEPT_ROWS,
+                (false, false) => return Ok(0),
+            };
+            let rows = connections.query(action, &self.names.fill(sql), &[]).await?;
             only_row(&rows)?.cell(0)
         })
     }

@@ -79,7 +79,10 @@ pub(crate) const FEATURES: Layer = Layer {
         "adopted/table_checks",
         "adopted/mapping",
         "adopted/columns",
+        "adopted/number_columns",
         "adopted/view",
+        "adopted/triggers",
+        "adopted/deleted_rows",
         "adopted/templates",
         "adopted/numbers",
         "adopted/event_ids",
@@ -112,6 +115,7 @@ pub(crate) fn find_template(name: &str) -> Option<&'static str> {
     Some(match name {
         "tick_table_template_text" => files!["outbox/tick_table"],
         "lock_tables_template_text" => files!["outbox/lock_tables"],
+        "kept_table_template_text" => files!["adopted/each/kept_table"],
         "ticks_template_text" => files!["outbox/ticks"],
         "sequence_ticks_template_text" => files!["adopted/each/sequence_ticks"],
         "functions_template_text" => files![
@@ -121,6 +125,7 @@ pub(crate) fn find_template(name: &str) -> Option<&'static str> {
             "adopted/each/status",
             "adopted/each/retention",
             "adopted/each/notes",
+            "adopted/each/keep",
         ],
         _ => return None,
     })

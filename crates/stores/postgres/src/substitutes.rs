@@ -42,7 +42,7 @@ pub(crate) const OUTBOX_TABLES: &str = "_later _later_by_id _later_by_time _late
 const FUNCTIONS: &str = "\
     allow append_at append_changes_in_session append_json append_json_at appended apply_rewinds \
     begin_id_epoch can_prune cancel check_event_ids check_mapped_columns check_view_exists \
-    describe_id_sequence describe_reused_ids describe_setup detach_view find_copied_head \
+    describe_id_sequence describe_reused_ids describe_setup find_copied_head \
     find_id_numbering find_id_problem find_last_loaded_id find_own_relation find_problem \
     find_reused_ids find_saved_feed finish_upgrade follow_columns guard_column \
     has_expired_documents has_lost_privileges has_many_keys has_reused_ids has_session_text \
@@ -57,7 +57,7 @@ const FUNCTIONS: &str = "\
     request_rewind reset_for_tests restart_emptied_feeds restart_feed resume_sequences \
     resume_shared_sequences salt_event_ids save_setup saved_setup spill_flag \
     spill_key_locks translate_mapping try_lock_key uuid7_array widen_xid \
-    write_id_mark write_row_function claim_event_ids count_deletes format_key_hash \
+    write_id_mark write_row_function claim_event_ids format_key_hash \
     lock_key_hashes reserve_key_hash use_up_key_share has_key_hash name_key_list note_key_hashes \
     format_feed_hook has_all_features hook_before_renumber hook_describe_setup hook_find_due_ms \
     hook_find_numbering hook_is_allowed hook_list_hidden_topics hook_list_log_bases \

@@ -34,7 +34,7 @@ const ADOPT: &str = "CREATE ROLE keeper IN ROLE postgres; SET ROLE keeper;
     SELECT postrider.adopt_table('events', add_columns => true)";
 const NUMBERED: &str = "CREATE TABLE numbered (number serial PRIMARY KEY, id uuid, key text,
         topic text, type text, payload text);
-    SELECT postrider.adopt_table('numbered', '{\"number\": \"number\"}')";
+    SELECT postrider.adopt_table('numbered', '{\"number\": \"number\"}', add_columns => false)";
 
 struct Fixture {
     installation: Installation,

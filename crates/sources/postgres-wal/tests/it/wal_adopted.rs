@@ -48,8 +48,7 @@ const TABLE: &str = "CREATE SCHEMA app; CREATE TABLE app.outboxevent (
         aggregatetype varchar(255) NOT NULL, aggregateid varchar(255) NOT NULL,
         type varchar(255) NOT NULL, payload text)";
 const COLUMNS: &str = "SELECT postrider.adopt_table('app.outboxevent', add_columns => true)";
-const NUMBERED: &str =
-    "SELECT postrider.adopt_table('app.outboxevent', '{\"number\": \"number\"}')";
+const NUMBERED: &str = "SELECT postrider.adopt_table('app.outboxevent', '{\"number\": \"number\"}', add_columns => false)";
 const PUBLISH_ALL: &str =
     "CREATE PUBLICATION postrider_outboxevent FOR TABLE app.outboxevent WITH (publish = insert)";
 /// A publication with a column list.
@@ -299,7 +298,7 @@ async fn a_partitioned_table_is_read_as_its_root(version: Version) {
     let table = "CREATE SCHEMA app; CREATE TABLE app.outboxevent (id bigserial, aggregatetype text,
             aggregateid text DEFAULT 'k', type text, payload text) PARTITION BY LIST (type);
         CREATE TABLE app.one PARTITION OF app.outboxevent FOR VALUES IN ('one');
-        SELECT postrider.adopt_table('app.outboxevent')";
+        SELECT postrider.adopt_table('app.outboxevent', add_columns => false)";
     run(&session, table).await;
     let mut sink = start_streaming_consumer(&cluster, &session).await;
     let insert = |of: &str| {

@@ -16,7 +16,7 @@ use crate::wal_support::*;
 
 const TABLE: &str = "CREATE TABLE box (id bigserial PRIMARY KEY, key text,
         topic text DEFAULT 't', type text DEFAULT 'T', payload text DEFAULT '');
-    SELECT postrider.adopt_table('box')";
+    SELECT postrider.adopt_table('box', add_columns => false)";
 
 /// Also repairs, as `init` does.
 async fn open_box(url: &str) -> PostgresStore {

@@ -3,7 +3,8 @@
 --
 -- A view with the outbox's name presents the rows as events, ordered by their "number", a value
 -- from a sequence. Readers get them in ticks, which are batches of newly committed rows (see
--- outbox/tick_table.sql). The table itself is changed only if the caller passes add_columns.
+-- outbox/tick_table.sql). The table gets triggers that keep its deleted rows (triggers.sql), and
+-- with add_columns two columns.
 
 -- Returns the sequence that fills the column named `number`, as an identity or through a default.
 -- Returns NULL if there is no such sequence or column.
@@ -70,18 +71,28 @@ END
 $body$;
 
 -- Raises an error unless `source` is an ordinary or a partitioned table. A partitioned table is
--- refused if columns are to be added.
+-- refused if columns are to be added. The caller must choose: adding columns locks the table, and
+-- without them the feed can skip a row.
 CREATE OR REPLACE FUNCTION {schema}.check_adoptable(source regclass, columns boolean) RETURNS void
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     kind pg_catalog."char" := (SELECT c.relkind FROM pg_class c WHERE c.oid = source);
 BEGIN
-    IF kind <> 'r' AND NOT (kind = 'p' AND NOT columns) THEN
+    IF kind <> 'r' AND NOT (kind = 'p' AND columns IS NOT TRUE) THEN
         RAISE EXCEPTION '% is not a table that can be adopted', source
             USING ERRCODE = 'wrong_object_type', HINT = CASE kind WHEN 'p' THEN 'add_columns does'
-                ' not work on a partitioned table. Map "number" to a column that is filled from a'
-                ' sequence.'
+                ' not work on a partitioned table. Pass add_columns => false, and map "number" to a'
+                ' column that is filled from a sequence.'
                 ELSE 'Pass an ordinary table.' END;
+    END IF;
+    IF columns IS NULL THEN
+        RAISE EXCEPTION 'adopt_table needs add_columns for %, because without those columns the'
+            ' feed skips a row whose number was set by hand or drawn in advance', source
+            USING ERRCODE = 'invalid_parameter_value', HINT = CASE kind WHEN 'p'
+                THEN 'A partitioned table cannot get the columns. Pass'
+                ELSE 'Pass add_columns => true, which locks the table while it numbers the rows. Or'
+                    ' pass' END || ' add_columns => false if the column''s default numbers every'
+                ' row, or if postgres-wal reads the table.';
     END IF;
 END
 $body$;
@@ -129,19 +140,6 @@ BEGIN
 END
 $body$;
 
--- Returns how many rows of an adopted table the server's statistics count as deleted, with those
--- that this session has not reported yet.
-CREATE OR REPLACE FUNCTION {schema}.count_deletes(outbox text) RETURNS bigint
-LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
-BEGIN
-    RETURN (WITH RECURSIVE tree (part) AS (
-            SELECT a.source::oid FROM {schema}.find_adopted(outbox) AS a
-            UNION ALL SELECT i.inhrelid FROM tree JOIN pg_inherits AS i ON i.inhparent = tree.part)
-        SELECT sum(pg_stat_get_tuples_deleted(t.part) + pg_stat_get_xact_tuples_deleted(t.part))
-        FROM tree AS t);
-END
-$body$;
-
 -- Checks that reading the finished view runs no untrusted code, records the table's current
 -- triggers, rules and policies as approved, and warns of remaining problems.
 CREATE OR REPLACE FUNCTION {schema}.accept_adoption(a {schema}.adopted) RETURNS void
@@ -155,19 +153,19 @@ BEGIN
     EXECUTE format('SELECT %I.%I(NULL::name)', {schema_text}, adoption.outbox || '_check');
     UPDATE {schema}.adopted AS k SET hooks = ARRAY(SELECT {schema}.list_hooks(view))
         WHERE k.outbox = adoption.outbox;
-    obstacle := {schema}.find_delete_obstacle(adoption.outbox);
-    IF obstacle IS NOT NULL THEN
-        RAISE WARNING '%', obstacle;
-    END IF;
-    FOR obstacle IN SELECT {schema}.list_column_warnings(adoption.outbox) LOOP
+    FOR obstacle IN SELECT p FROM unnest(ARRAY[{schema}.find_keep_problem(adoption.outbox),
+            {schema}.find_delete_obstacle(adoption.outbox)]) AS p WHERE p IS NOT NULL
+        UNION ALL SELECT {schema}.list_column_warnings(adoption.outbox)
+    LOOP
         RAISE WARNING '%', obstacle;
     END LOOP;
 END
 $body$;
 
 -- Makes an existing table an outbox, and returns the outbox's name. The relay and `read_feed` then
--- read it like any other. Call it again to change the mapping. Each call accepts the table's
--- current triggers, rules and policies.
+-- read it like any other. It adds triggers that keep a deleted row until retention has passed it.
+-- Call it again to change the mapping. Each call accepts the table's current triggers, rules and
+-- policies.
 --
 -- - `source`: the table.
 -- - `mapping`: a JSON object. The fields "id", "key", "topic", "type", "payload", "created_at",
@@ -180,19 +178,20 @@ $body$;
 -- - `add_columns`: true adds the indexed columns postrider_xid and postrider_seq, and locks the
 --   table meanwhile. All guarantees of an outbox then hold, if writers lock each key themselves.
 --   With false, "number" must be filled from a sequence, and the guarantees are weaker: see
---   `adopted_warnings`.
+--   `adopted_warnings`. The first call must choose, and NULL keeps the earlier choice.
 -- - `outbox`: the outbox's name, 1 to 48 bytes. The default is the table's name.
 -- - `partitions`: 1 to 1,024. Only the first call uses it.
 -- - `trust_owner`: true accepts a table of another role. That role can then run code as the caller
 --   and as the relay. NULL keeps the earlier choice.
 --
 -- Errors: undefined_column (42703), datatype_mismatch (42804) or invalid_parameter_value (22023) if
--- the mapping or the sequence does not fit; duplicate_object (42710) if the name is taken;
--- wrong_object_type (42809) if `source` can't be adopted; insufficient_privilege (42501) if an
--- untrusted role owns the table; PR007 if the change would lose events; PR010 if row security can
--- hide rows.
+-- the mapping or the sequence does not fit, or `add_columns` is missing; duplicate_object (42710)
+-- if the name is taken; wrong_object_type (42809) if `source` can't be adopted;
+-- insufficient_privilege (42501) if an untrusted role owns the table; lock_not_available (55P03) if
+-- an open writer blocks the triggers; PR007 if the change would lose events; PR010 if row security
+-- can hide rows.
 CREATE OR REPLACE FUNCTION {schema}.adopt_table(
-    source regclass, mapping jsonb DEFAULT '{}', add_columns boolean DEFAULT false,
+    source regclass, mapping jsonb DEFAULT '{}', add_columns boolean DEFAULT NULL,
     outbox text DEFAULT NULL, partitions integer DEFAULT 8, trust_owner boolean DEFAULT NULL
 ) RETURNS text LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
@@ -201,8 +200,7 @@ DECLARE
     number_column pg_catalog.name;
     time_column   pg_catalog.text;
     old_columns   pg_catalog.jsonb;
-    newest_stamp  bigint;
-    table_rows    bigint;
+    old_source    pg_catalog.regclass;
     -- The schema's functions before this call. note_routines records all others as Postrider's.
     old_routines  pg_catalog.oid[] := ARRAY(SELECT p.oid FROM pg_proc p
         WHERE p.pronamespace = to_regnamespace({schema_ident_text}));
@@ -217,6 +215,7 @@ BEGIN
                 ' ''a_name''.';
     END IF;
     SELECT * INTO existing FROM {schema}.adopted k WHERE k.outbox = adoption.outbox;
+    add_columns := coalesce(add_columns, existing.columns);
     IF existing.source <> adoption.source OR existing.columns <> add_columns
         OR existing.source IS NULL
             AND EXISTS (SELECT FROM {schema}.feed f WHERE f.outbox = adoption.outbox)
@@ -286,7 +285,12 @@ BEGIN
     SELECT format('%I.%I', n.nspname, c.relname) INTO STRICT adoption.sequence
         FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
         WHERE c.oid = {schema}.sequence_of(source, number_column);
-    PERFORM {schema}.check_replacement(adoption, ({schema}.find_adopted(adoption.outbox)).source);
+    old_source := ({schema}.find_adopted(adoption.outbox)).source;
+    PERFORM {schema}.check_replacement(adoption, old_source);
+    IF old_source <> source THEN
+        -- This drops the old table's triggers, also if the caller does not own that table.
+        EXECUTE format('DROP FUNCTION %I.%I() CASCADE', {schema_text}, adoption.outbox || '_keep');
+    END IF;
     adoption.earlier := CASE WHEN existing.source IS NULL THEN '[]'
         WHEN existing.mapping = adoption.mapping THEN existing.earlier
         ELSE jsonb_path_query_array(jsonb_build_array(existing.mapping)
@@ -296,7 +300,7 @@ BEGIN
             sequence = excluded.sequence, number = excluded.number, mapping = excluded.mapping,
             earlier = excluded.earlier, trusted_owner = excluded.trusted_owner;
     SELECT ({schema}.find_mapped_columns(adoption.outbox)).numbers INTO old_columns
-        WHERE ({schema}.find_adopted(adoption.outbox)).source = adopt_table.source;
+        WHERE old_source = adopt_table.source;
     EXECUTE format('CREATE OR REPLACE VIEW %s.%I AS SELECT %s FROM %s AS o', {schema_ident_text},
         adoption.outbox, {schema}.mapped_columns(adoption), adoption.source);
     IF existing.source IS NULL THEN
@@ -304,22 +308,17 @@ BEGIN
     END IF;
     PERFORM {schema}.create_adopted_routines(adoption);
     PERFORM {schema}.publish_mapped_columns(adoption, old_columns);
+    BEGIN
+        PERFORM {schema}.keep_deleted_rows(adoption.outbox);
+    EXCEPTION WHEN insufficient_privilege THEN
+        -- The caller does not own the table. accept_adoption and `status` say who must act.
+        NULL;
+    END;
     PERFORM {schema}.accept_adoption(adoption);
     IF existing.source IS NULL AND add_columns THEN
         EXECUTE format('SELECT %1$I.%2$I(max(t.stamp)) FROM %1$I.%3$I AS t', {schema_text},
             adoption.outbox || '_note', adoption.outbox || '_tick');
     END IF;
-    -- Restart the running totals that reveal rows deleted before delivery (each/notes.sql). An
-    -- operator can thus clear that warning by calling adopt_table again.
-    EXECUTE format('SELECT t.stamp, (SELECT CASE WHEN count(*) < 100000 THEN count(*) ELSE t.seq_hi'
-        ' END FROM (SELECT FROM %s AS o WHERE o.%s::bigint <= t.seq_hi LIMIT 100000) AS l) AS seen'
-        ' FROM %I.%I AS t ORDER BY t.stamp DESC LIMIT 1', adoption.source, adoption.number,
-        {schema_text}, adoption.outbox || '_tick') INTO newest_stamp, table_rows;
-    INSERT INTO {schema}.key_digest VALUES (adoption.outbox, newest_stamp, 0, 0, 0,
-            CASE WHEN NOT row_security_active(source) THEN newest_stamp END,
-            {schema}.count_deletes(adoption.outbox), table_rows, 0)
-        ON CONFLICT ON CONSTRAINT key_digest_of_a_tick DO UPDATE SET since = excluded.since,
-            earlier_deletes = excluded.earlier_deletes, seen = excluded.seen, unseen = 0;
     PERFORM {schema}.note_routines(old_routines);
     PERFORM {schema}.apply_grants();
     PERFORM {schema}.save_setup();
@@ -327,15 +326,17 @@ BEGIN
 END
 $body$;
 
--- Removes the outbox of an adopted table, with its ticks and its consumers' checkpoints. The table
--- keeps its rows and any columns that were added.
+-- Removes the outbox of an adopted table, with its triggers, its ticks and its consumers'
+-- checkpoints. The table keeps its rows and any columns that were added.
 --
 -- Errors: undefined_object (42704) if the outbox is not an adopted table; object_in_use (55006)
--- while it has dead letters.
+-- while it has dead letters, or deleted rows that a consumer has not received.
 CREATE OR REPLACE FUNCTION {schema}.release_table(outbox text) RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    signature pg_catalog.text;
+    signature  pg_catalog.text;
+    kept       pg_catalog.text := format('%I.%I', {schema_text}, outbox || '_kept');
+    is_pending boolean;
 BEGIN
     IF NOT EXISTS (SELECT FROM {schema}.adopted a WHERE a.outbox = release_table.outbox) THEN
         RAISE EXCEPTION 'no table was adopted as outbox "%"', left(outbox, 64)
@@ -346,20 +347,32 @@ BEGIN
             USING ERRCODE = 'object_in_use',
                 HINT = 'Requeue them and wait until they are delivered, or drop them.';
     END IF;
-    EXECUTE format('DROP VIEW IF EXISTS %s.%I', {schema_ident_text}, outbox);
+    EXECUTE format('DROP VIEW IF EXISTS %1$I.%2$I, %1$I.%3$I', {schema_text}, outbox,
+        outbox || '_rows');
+    -- This drops the triggers, and so waits for the transactions that may still keep a row.
+    EXECUTE format('DROP FUNCTION %I.%I() CASCADE', {schema_text}, outbox || '_keep');
+    EXECUTE format('SELECT EXISTS (SELECT FROM %1$s AS k LEFT JOIN %2$I.%3$I AS t'
+        ' ON t.stamp = (SELECT %2$I.%4$I()) WHERE (k.seq <= t.seq_hi AND (k.xid IS NULL'
+        ' OR k.seq <= t.floor OR pg_visible_in_snapshot(k.xid, t.snap))) IS NOT TRUE)',
+        kept, {schema_text}, outbox || '_tick', outbox || '_passed') INTO is_pending;
+    IF is_pending THEN
+        RAISE EXCEPTION 'outbox "%" has deleted rows that may not be delivered yet', outbox
+            USING ERRCODE = 'object_in_use', HINT = format('Let a relay deliver them. To give them'
+                ' up, run DELETE FROM %s.', kept);
+    END IF;
     FOR signature IN SELECT p.oid::regprocedure::text FROM {schema}.own_routines() AS p
         WHERE p.name IN (SELECT release_table.outbox || '_' || x FROM unnest(ARRAY['tick',
                 'read', 'raise', 'passed', 'prune', 'empty', 'prunable', 'drawing', 'check',
                 'payload', 'problem', 'row', 'unaccounted', 'ids', 'digest', 'note',
-                'keys']) AS x)
+                'keys', 'save', 'check_kept', 'row_xid', 'row_seq', 'row_id', 'uuid']) AS x)
     LOOP
         EXECUTE 'DROP FUNCTION ' || signature;
     END LOOP;
     -- CASCADE also drops the functions that take or return the tick table's row type.
     EXECUTE format('DROP TABLE %1$s.%2$I CASCADE; DROP TABLE IF EXISTS %1$s.%3$I',
         {schema_ident_text}, outbox || '_tick', outbox || '_candidate');
-    EXECUTE format('DROP TABLE IF EXISTS %1$s.%2$I, %1$s.%3$I',
-        {schema_ident_text}, outbox || '_tick_lock', outbox || '_prune_lock');
+    EXECUTE format('DROP TABLE IF EXISTS %1$s.%2$I, %1$s.%3$I, %4$s',
+        {schema_ident_text}, outbox || '_tick_lock', outbox || '_prune_lock', kept);
     DELETE FROM {schema}.lease l WHERE l.outbox = release_table.outbox;
     DELETE FROM {schema}.relay r WHERE r.outbox = release_table.outbox;
     DELETE FROM {schema}.checkpoint c WHERE c.outbox = release_table.outbox;

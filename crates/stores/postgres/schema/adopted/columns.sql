@@ -122,6 +122,18 @@ BEGIN
                     ' ELSE %5$I END AS %4$I', {schema_text}, outbox, header, k->>'alias',
                     k->>'name'), ', ')
                 FROM jsonb_array_elements(header->'columns') AS k)));
+    PERFORM {schema}.write_number_functions(outbox);
+END
+$body$;
+
+-- Raises PR010 for a column that the generated functions have not followed yet.
+CREATE OR REPLACE FUNCTION {schema}.refuse_moved_column(outbox text, source regclass, alias text)
+RETURNS boolean LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
+BEGIN
+    RAISE EXCEPTION 'the mapping of outbox "%" no longer fits %: column % was renamed or dropped;'
+        ' call tick as its own transaction, which follows a rename, and try again',
+        outbox, source, quote_ident(alias)
+        USING ERRCODE = 'PR010';
 END
 $body$;
 
@@ -143,10 +155,7 @@ BEGIN
     THEN
         RETURN true;
     END IF;
-    RAISE EXCEPTION 'the mapping of outbox "%" no longer fits %: column % was renamed or dropped;'
-        ' call tick as its own transaction, which follows a rename, and try again',
-        outbox, source, quote_ident(alias)
-        USING ERRCODE = 'PR010';
+    RETURN {schema}.refuse_moved_column(outbox, source, alias);
 END
 $body$;
 
@@ -200,8 +209,8 @@ $body$;
 
 -- Raises PR010 if a column that the view reads is gone, or has a type of another kind. Recreates
 -- NAME_row if it would read the wrong column. A transaction that has written cannot create a tick.
--- So with `for_tick`, NAME_row is recreated only if it would read the wrong sequence value or
--- transaction id, or a column of the wrong kind.
+-- So with `for_tick`, NAME_row is recreated only if the column of the sequence value or of the
+-- transaction id was renamed, or if it would read a column of the wrong kind.
 CREATE OR REPLACE FUNCTION {schema}.check_mapped_columns(outbox text, for_tick boolean)
 RETURNS void LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
@@ -241,16 +250,19 @@ BEGIN
                     ELSE {schema}.translate_mapping(adoption) END,
                 adoption.columns::text, adoption.outbox);
         END IF;
-        IF NOT mapped.is_bound AND (NOT for_tick OR mapped.bound_kind IS DISTINCT FROM mapped.was
-            OR quote_ident(mapped.alias) IN (adoption.number, 'postrider_xid'))
+        IF NOT mapped.is_bound AND (NOT for_tick OR mapped.bound_kind IS DISTINCT FROM mapped.was)
+            -- The functions of number_columns.sql find these columns only by name.
+            OR mapped.name <> mapped.noted->>'name'
+                AND quote_ident(mapped.alias) IN (adoption.number, 'postrider_xid')
         THEN
             moved_alias := mapped.alias;
         END IF;
     END LOOP;
     IF moved_alias IS NOT NULL THEN
         PERFORM {schema}.follow_columns(outbox);
-        PERFORM {schema}.guard_column(outbox, {schema}.read_row_header(outbox) - 'fields',
-            moved_alias);
+        IF {schema}.read_row_header(outbox) = header THEN
+            PERFORM {schema}.refuse_moved_column(outbox, source, moved_alias);
+        END IF;
     END IF;
 END
 $body$;

@@ -27,23 +27,18 @@ CREATE OR REPLACE FUNCTION {schema}.find_id_numbering(
     outbox text, OUT source regclass, OUT id text, OUT seq text, OUT sequence regclass
 ) LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    adoption        {schema}.adopted%ROWTYPE;
-    current_mapping pg_catalog.jsonb;
+    names pg_catalog.record;
 BEGIN
     -- The view calls md5 only for integer ids. Testing for that call saves tables with other ids
     -- the catalogue queries below, which would run for every tick.
     IF (strpos({schema}.read_row_header(outbox)->>'fields', 'md5(') > 0) IS NOT TRUE THEN
         RETURN;
     END IF;
-    SELECT * INTO STRICT adoption FROM {schema}.adopted AS k
-        WHERE k.outbox = find_id_numbering.outbox;
     source := ({schema}.find_adopted(outbox)).source;
-    current_mapping := {schema}.translate_mapping(adoption);
-    seq := quote_ident(CASE WHEN adoption.columns THEN 'postrider_seq'
-        ELSE coalesce(current_mapping->>'number', 'id') END);
+    names := {schema}.find_number_columns(outbox);
+    seq := quote_ident(names.seq);
     SELECT quote_ident(c.attname), {schema}.sequence_of(source, c.attname) INTO id, sequence
-    FROM pg_attribute AS c WHERE c.attrelid = source
-        AND c.attname = coalesce(current_mapping->>'id', 'id')::name
+    FROM pg_attribute AS c WHERE c.attrelid = source AND c.attname = names.id::name
         AND c.atttypid IN ('smallint'::regtype, 'integer'::regtype, 'bigint'::regtype);
     IF NOT has_sequence_privilege(sequence, 'SELECT, USAGE') THEN
         sequence := NULL;
@@ -70,6 +65,46 @@ BEGIN
 END
 $body$;
 
+-- Returns whether the sequence of the ids was reset while deleted rows were pending, so that
+-- id_mark never saw their ids. Either a newer row has the id of such a row, or the sequence is
+-- about to return it.
+CREATE OR REPLACE FUNCTION {schema}.has_reused_kept_ids(outbox text) RETURNS boolean
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    kept      pg_catalog.text := format('%I.%I', {schema_text}, outbox || '_kept');
+    numbering pg_catalog.record;
+    head      bigint;
+    is_reused boolean;
+    last_id   bigint;
+BEGIN
+    EXECUTE format('SELECT t.seq_hi, (SELECT max(l.id_number) FROM (SELECT k.id_number FROM %s AS k'
+        ' WHERE k.seq > t.seq_hi ORDER BY k.seq LIMIT 100000) AS l) FROM %I.%I AS t'
+        ' WHERE t.own IS DISTINCT FROM pg_current_xact_id_if_assigned()'
+        ' ORDER BY t.stamp DESC LIMIT 1', kept, {schema_text}, outbox || '_tick')
+        INTO head, last_id;
+    IF last_id IS NULL THEN
+        RETURN false;
+    END IF;
+    numbering := {schema}.find_id_numbering(outbox);
+    -- An application may also assign ids itself, and leave the sequence unused.
+    IF last_id - coalesce(pg_sequence_last_value(numbering.sequence), 0) BETWEEN 1 AND 100000
+        AND EXISTS (SELECT FROM {schema}.id_mark AS m, pg_sequence AS s
+            WHERE m.outbox = $1 AND s.seqrelid = numbering.sequence AND s.seqincrement = 1
+                AND (m.used > 0 OR m.sequence_file <> pg_relation_filenode(s.seqrelid)
+                    AND m.sequence_hash = {schema}.hash_sequence(s.seqrelid)))
+    THEN
+        RETURN true;
+    END IF;
+    EXECUTE format('SELECT EXISTS (SELECT FROM ((SELECT o.%1$s, o.%2$s, false FROM %3$s AS o'
+        ' WHERE o.%2$s > $1 ORDER BY 2 LIMIT 100000) UNION ALL (SELECT k.id_number, k.seq, true'
+        ' FROM %4$s AS k WHERE k.seq > $1 ORDER BY 2 LIMIT 100000)) AS r (id, seq, is_kept)'
+        ' WHERE r.id IS NOT NULL GROUP BY r.id'
+        ' HAVING bool_or(r.is_kept) AND min(r.seq) <> max(r.seq))',
+        numbering.id, numbering.seq, numbering.source, kept) INTO is_reused USING head;
+    RETURN is_reused;
+END
+$body$;
+
 -- Returns whether the id's sequence was reset, which shows as a value below the highest id in use.
 -- The sequence may have passed that id again since the reset. With `by_rows`, the function
 -- therefore also looks for a recently written row with an old id.
@@ -80,7 +115,13 @@ DECLARE
     recorded        pg_catalog.record;
     reuse_condition pg_catalog.text;
     is_reused       boolean := false;
+    query           pg_catalog.text;
 BEGIN
+    IF by_rows AND sequence IS NOT NULL AND NOT row_security_active(source) THEN
+        IF {schema}.has_reused_kept_ids(outbox) THEN
+            RETURN true;
+        END IF;
+    END IF;
     SELECT k.*, k.xmin = k.own::xid AS is_local, a.columns INTO recorded FROM {schema}.id_mark AS k
         JOIN {schema}.adopted AS a ON a.outbox = k.outbox
         WHERE k.outbox = has_reused_ids.outbox AND k.used > 0 ORDER BY k.used DESC LIMIT 1;
@@ -107,8 +148,13 @@ BEGIN
     IF by_rows AND recorded.is_local AND reuse_condition IS NOT NULL
         AND NOT row_security_active(source)
     THEN
-        EXECUTE format('SELECT EXISTS (SELECT FROM %1$s AS o WHERE ' || reuse_condition
-            || ' AND %3$I.is_newer_version(o.xmin, $2))', source, id, {schema_text})
+        query := 'EXISTS (SELECT FROM %1$s AS o WHERE ' || reuse_condition
+            || ' AND %3$I.is_newer_version(o.xmin, $2))';
+        EXECUTE format('SELECT %s OR %s', format(query, source, id, {schema_text}),
+            CASE WHEN recorded.horizon IS NULL THEN 'false' ELSE format(query,
+                format('(SELECT k.id_number, k.xid AS postrider_xid,'
+                    ' %1$I.choose_older_version(k.written, k.xmin) AS xmin FROM %1$I.%2$I AS k)',
+                    {schema_text}, outbox || '_kept'), 'id_number', {schema_text}) END)
             INTO is_reused USING recorded.used, coalesce(recorded.horizon, recorded.own);
     END IF;
     RETURN is_reused;
@@ -157,14 +203,15 @@ $body$;
 -- id_mark row on which the caller based this decision.
 --
 -- Running reads still compute the old UUIDs, so the function waits up to 500 ms for them by locking
--- the tick table. The application's writers do not use that table, and are not blocked.
+-- the outbox's view. The application's writers do not use the view, and are not blocked.
 CREATE OR REPLACE FUNCTION {schema}.begin_id_epoch(outbox text, last bigint, mark text)
 RETURNS void LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp
 SET lock_timeout = '500ms' AS $body$
 DECLARE
     header pg_catalog.jsonb;
 BEGIN
-    EXECUTE format('LOCK TABLE %I.%I', {schema_text}, outbox || '_tick');
+    -- This statement changes nothing. LOCK TABLE would also lock the tables behind the view.
+    EXECUTE format('ALTER VIEW %I.%I RESET (check_option)', {schema_text}, outbox);
     -- If the id_mark row has changed, another session has already begun the epoch. Events may have
     -- been delivered with that session's salt, so the salt must stay.
     IF mark IS DISTINCT FROM (SELECT k.ctid::text FROM {schema}.id_mark AS k
@@ -309,9 +356,10 @@ BEGIN
         RETURN {schema}.describe_reused_ids(numbering.source::text);
     END IF;
     IF seen IS NULL THEN
-        EXECUTE format('SELECT max(l.id) FROM (SELECT o.%2$s FROM %1$s AS o'
-            ' ORDER BY o.%3$s DESC LIMIT 100) AS l (id)',
-            numbering.source, numbering.id, numbering.seq) INTO seen;
+        EXECUTE format('SELECT max(l.id) FROM ((SELECT o.%2$s FROM %1$s AS o'
+            ' ORDER BY o.%3$s DESC LIMIT 100) UNION ALL (SELECT k.id_number FROM %4$I.%5$I AS k'
+            ' ORDER BY k.seq DESC LIMIT 100)) AS l (id)', numbering.source, numbering.id,
+            numbering.seq, {schema_text}, outbox || '_kept') INTO seen;
     END IF;
     fresh := ROW(outbox, 0, coalesce(pg_sequence_last_value(numbering.sequence), 0),
         pg_relation_filenode(numbering.sequence), {schema}.hash_sequence(numbering.sequence),
@@ -423,6 +471,9 @@ BEGIN
     WHERE k.outbox = renew_event_ids.outbox AND to_regclass(k.source) = c.attrelid;
     IF FOUND THEN
         DELETE FROM {schema}.id_mark AS m WHERE m.outbox = adoption.outbox;
+        -- New rows will get the integers of the kept rows, so those need ids of their own.
+        EXECUTE format('UPDATE %I.%I SET id = gen_random_uuid(), id_number = NULL'
+            ' WHERE id_number IS NOT NULL', {schema_text}, outbox || '_kept');
         -- The identity is a constant in the view's SQL, so adopt_table must recreate the view.
         UPDATE {schema}.feed AS f SET identity = DEFAULT WHERE f.outbox = adoption.outbox;
         PERFORM {schema}.adopt_table(target, {schema}.translate_mapping(adoption), adoption.columns,

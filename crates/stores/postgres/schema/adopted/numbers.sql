@@ -4,10 +4,10 @@
 -- rows) records the highest number so far in `seq_hi`. Readers never go back, so they would skip a
 -- new row that reuses a lower number.
 
--- Returns the highest row number between `least_seq` and `most`, and a hash of that row's id.
--- Without such a row, `seq` is `least_seq`. Returns NULLs if the number has no index, because a
--- scan for each tick would cost too much. It queries the table directly, because the view's cast to
--- bigint prevents the use of an index on an integer column.
+-- Returns the highest row number between `least_seq` and `most`, and a hash of that row's id. Kept
+-- rows count too. Without such a row, `seq` is `least_seq`. Returns NULLs if the number has no
+-- index, because a scan for each tick would cost too much. It queries the table directly, because
+-- the view's cast to bigint prevents the use of an index on an integer column.
 CREATE OR REPLACE FUNCTION {schema}.find_last_row(
     outbox text, least_seq bigint, most bigint, OUT seq bigint, OUT id uuid
 ) LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp
@@ -25,10 +25,15 @@ BEGIN
                     AND quote_ident(c.attname) = a.number);
     IF FOUND THEN
         -- If two rows have the same number, take the newer row, which reveals the reuse.
-        EXECUTE format('SELECT o.%1$s, md5(concat(%2$s))::uuid FROM %3$s AS o'
+        EXECUTE format('SELECT r.seq, md5(r.id)::uuid FROM ('
+            'SELECT o.%1$s, concat(%2$s), o.xmin FROM %3$s AS o'
             ' WHERE o.%1$s = (SELECT max(m.%1$s) FROM %3$s AS m WHERE m.%1$s BETWEEN $1 AND $2)'
-            ' ORDER BY %4$I.widen_xid(o.xmin) DESC LIMIT 1', names.number,
-            coalesce(names.id, 'NULL'), adopted, {schema_text}) INTO seq, id USING least_seq, most;
+            ' UNION ALL SELECT k.seq, coalesce(k.id_number::text, k.id::text, ''''),'
+            ' %4$I.choose_older_version(k.written, k.xmin) FROM %4$I.%5$I AS k'
+            ' WHERE k.seq = (SELECT max(m.seq) FROM %4$I.%5$I AS m WHERE m.seq BETWEEN $1 AND $2)'
+            ') AS r (seq, id, version) ORDER BY r.seq DESC, %4$I.widen_xid(r.version) DESC LIMIT 1',
+            names.number, coalesce(names.id, 'NULL'), adopted, {schema_text}, outbox || '_kept')
+            INTO seq, id USING least_seq, most;
         seq := coalesce(seq, least_seq);
     END IF;
 END
@@ -155,9 +160,57 @@ BEGIN
 END
 $body$;
 
+-- Lists the rows, kept or not, of a table without add_columns that a consumer may lack. A row that
+-- was written after the last tick that all have read counts, whatever its number is.
+CREATE OR REPLACE FUNCTION {schema}.list_unread_rows(outbox text)
+RETURNS TABLE (leaf oid, place tid, is_kept boolean)
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+BEGIN
+    RETURN QUERY EXECUTE format('SELECT r.tableoid, r.ctid, r.is_kept FROM %1$I.%2$I AS r'
+        ' LEFT JOIN %1$I.%3$I AS t ON t.stamp = (SELECT %1$I.%4$I()) AND t.xmin = t.own::xid'
+        ' WHERE (r.seq <= t.seq_hi AND NOT %1$I.is_newer_version(r.xmin, t.own)) IS NOT TRUE',
+        {schema_text}, outbox || '_rows', outbox || '_tick', outbox || '_passed');
+END
+$body$;
+
+-- Starts the feed of a table without add_columns again, with the rows that a consumer may lack.
+-- `head` and `own` are the sequence value and the transaction id of the newest tick.
+--
+-- The kept rows from before the reset must come first, but no number is left below the new rows,
+-- whose numbers belong to the application. So all those rows are copied to NAME_kept, and get new
+-- numbers there. The feed starts just below them, as if retention had passed the originals.
+CREATE OR REPLACE FUNCTION {schema}.restart_from_kept_rows(outbox text, head bigint, own xid8)
+RETURNS void LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    numbering pg_catalog.record := {schema}.find_numbering(outbox);
+    kept      pg_catalog.text := format('%I.%I', {schema_text}, outbox || '_kept');
+    start_seq bigint := greatest(pg_sequence_last_value(numbering.sequence), head);
+    moved     bigint;
+    start_at  pg_catalog.bytea;
+BEGIN
+    EXECUTE format('SELECT count(%1$I.%2$I(o.*, o.xmin)) FROM %3$s AS o WHERE (o.tableoid, o.ctid)'
+        ' IN (SELECT u.leaf, u.place FROM %1$I.list_unread_rows($1) AS u)', {schema_text},
+        outbox || '_save', numbering.source) USING outbox;
+    EXECUTE format('UPDATE %s AS k SET seq = $1 + n.ordinality'
+        ' FROM %I.list_in_write_order($2, $3, $4) WITH ORDINALITY AS n WHERE k.ctid = n.place',
+        kept, {schema_text})
+        USING start_seq, format('SELECT r.tableoid, r.ctid, %1$I.widen_xid(r.xmin), r.seq'
+            ' FROM %1$I.%2$I AS r WHERE r.is_kept', {schema_text}, outbox || '_rows'), head, own;
+    GET DIAGNOSTICS moved = ROW_COUNT;
+    PERFORM setval(numbering.sequence, start_seq + moved);
+    PERFORM {schema}.restart_feed(outbox);
+    EXECUTE format('UPDATE %I.%I SET seq_lo = $1, seq_hi = $1, floor = $1'
+        ' RETURNING int8send(stamp) || int8send(seq_hi)', {schema_text}, outbox || '_tick')
+        INTO STRICT start_at USING start_seq;
+    UPDATE {schema}.checkpoint AS c SET position = start_at
+        WHERE c.outbox = $1 AND c.partition <> 'wal' AND NOT c.ended;
+END
+$body$;
+
 -- Repairs a table that was adopted without add_columns after its sequence was reset, and returns a
 -- description of the repair. Returns NULL and changes nothing if the table may mix rows from before
--- and after the reset. An operator must then decide whether to deliver the old rows again.
+-- and after the reset, and no kept row is pending. An operator must then decide whether to deliver
+-- the old rows again.
 CREATE OR REPLACE FUNCTION {schema}.repair_plain_numbers(outbox text) RETURNS text
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp SET row_security = off AS $body$
 DECLARE
@@ -167,6 +220,7 @@ DECLARE
     is_tick_local boolean;
     highest_seq   bigint;
     has_old_rows  boolean;
+    has_kept_rows boolean;
     is_used       boolean;
 BEGIN
     EXECUTE format('LOCK TABLE %I.%I, %s IN SHARE ROW EXCLUSIVE MODE', {schema_text},
@@ -174,18 +228,27 @@ BEGIN
     EXECUTE format('SELECT t.seq_hi, t.own, t.xmin = t.own::xid AS is_own FROM %I.%I AS t'
         ' ORDER BY t.stamp DESC LIMIT 1', {schema_text}, outbox || '_tick')
             INTO STRICT tick_seq, tick_xid, is_tick_local;
-    EXECUTE format('SELECT (SELECT max(o.%2$s) FROM %1$s AS o), EXISTS (SELECT FROM %1$s AS o'
-        ' WHERE NOT %3$I.is_newer_version(o.xmin, $1))', numbering.source, numbering.seq,
-            {schema_text})
-        INTO highest_seq, has_old_rows USING tick_xid;
+    EXECUTE format('SELECT max(r.seq), bool_or(NOT r.is_kept'
+        ' AND NOT %I.is_newer_version(r.xmin, $1)) FROM %s AS r', {schema_text},
+        {schema}.find_rows(outbox)) INTO highest_seq, has_old_rows USING tick_xid;
+    has_kept_rows := EXISTS (SELECT FROM {schema}.list_unread_rows(outbox) AS u WHERE u.is_kept);
     is_used := pg_sequence_last_value(numbering.sequence) IS NOT NULL;
-    IF is_used AND is_tick_local AND has_old_rows THEN
+    IF is_used AND is_tick_local AND has_old_rows AND NOT has_kept_rows THEN
         RETURN NULL;
     END IF;
     PERFORM setval(numbering.sequence, greatest(highest_seq,
         pg_sequence_last_value(numbering.sequence), CASE WHEN NOT is_used THEN tick_seq END, 1));
     IF NOT is_used AND {schema}.find_problem(outbox) IS NULL THEN
         RETURN format('moved sequence %s past the numbers that were used', numbering.sequence);
+    END IF;
+    -- Every consumer has these rows, and they would be sent again under new ids.
+    EXECUTE format('DELETE FROM %1$I.%2$I AS k WHERE NOT EXISTS (SELECT'
+        ' FROM %1$I.list_unread_rows($1) AS u WHERE u.is_kept AND u.place = k.ctid)',
+        {schema_text}, outbox || '_kept') USING outbox;
+    IF has_kept_rows THEN
+        PERFORM {schema}.restart_from_kept_rows(outbox, tick_seq, tick_xid);
+        RETURN format('numbers of %s were used twice, so its undelivered events got new numbers',
+            numbering.source);
     END IF;
     PERFORM {schema}.restart_feed(outbox);
     RETURN format('numbers of %s were used twice, so all its rows will be delivered',

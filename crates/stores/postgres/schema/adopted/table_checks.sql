@@ -113,12 +113,15 @@ BEGIN
     SELECT d.refobjid INTO source FROM pg_depend AS d
     WHERE d.classid = 'pg_rewrite'::regclass AND d.objid = (SELECT r.oid FROM pg_rewrite AS r
             WHERE r.ev_class = view AND r.rulename = '_RETURN')
-        AND d.refclassid = 'pg_class'::regclass AND d.refobjid <> view;
+        AND d.refclassid = 'pg_class'::regclass AND d.refobjid <> view
+        AND d.refobjid IS DISTINCT FROM to_regclass(format('%I.%I', {schema_text}, $1 || '_kept'))
+        AND d.refobjid IS DISTINCT FROM to_regclass(format('%I.%I', {schema_text}, $1 || '_rows'));
 END
 $body$;
 
 -- Lists the triggers, rules and policies that a delete can reach: a hash of the definition, a space
--- and the name. It leaves out a partition's copy of a trigger, so new partitions change nothing.
+-- and the name. It leaves out a partition's copy of a trigger, so new partitions change nothing,
+-- and the triggers that keep deleted rows for any outbox of this schema.
 CREATE OR REPLACE FUNCTION {schema}.list_hooks(view regclass) RETURNS SETOF text
 LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp SET datestyle = 'ISO'
 SET intervalstyle = 'postgres' SET timezone = 'UTC' SET quote_all_identifiers = off AS $body$
@@ -128,6 +131,8 @@ SET intervalstyle = 'postgres' SET timezone = 'UTC' SET quote_all_identifiers = 
     CROSS JOIN LATERAL (
         SELECT pg_get_triggerdef(t.oid) FROM pg_trigger AS t
         WHERE t.tableoid = l.class AND t.oid = l.object AND NOT t.tgisinternal AND t.tgparentid = 0
+            AND NOT (t.tgqual IS NULL AND EXISTS (SELECT FROM {schema}.adopted AS a WHERE t.tgfoid
+                = to_regprocedure(format('%I.%I()', {schema_text}::text, a.outbox || '_keep'))))
         UNION ALL
         SELECT pg_get_ruledef(r.oid) FROM pg_rewrite AS r
         WHERE r.tableoid = l.class AND r.oid = l.object AND r.rulename <> '_RETURN'
@@ -239,8 +244,8 @@ END
 $body$;
 
 -- Lists the problems of an adopted table that need action, each with its remedy: row security,
--- changed columns, a dropped table, untrusted owners and stopped deletes. Returns no rows for other
--- outboxes.
+-- changed columns, a dropped table, untrusted owners, missing triggers and stopped deletes. Returns
+-- no rows for other outboxes.
 CREATE OR REPLACE FUNCTION {schema}.list_adopted_problems(outbox text) RETURNS SETOF text
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
@@ -264,6 +269,7 @@ BEGIN
                 ' relay''s privileges: SELECT %I.adopt_table(%L, %L, %L, %L, trust_owner => true)',
                 {schema_text}, adoption.source,
             adoption.mapping, adoption.columns::text, adoption.outbox),
-        {schema}.find_delete_obstacle(outbox)]) AS p WHERE p IS NOT NULL;
+        {schema}.find_keep_problem(outbox), {schema}.find_delete_obstacle(outbox)])
+        AS p WHERE p IS NOT NULL;
 END
 $body$;

@@ -54,21 +54,17 @@ CREATE TABLE {schema}.id_mark (
 ALTER TABLE {schema}.id_mark REPLICA IDENTITY FULL;
 
 -- For each tick, the count of its rows (`events`) and a checksum of their keys (`digest`), up to
--- the row number `last_seq`. The checksum reveals a later UPDATE of a key. The other columns are
--- running totals, which reveal rows that were deleted before any tick saw them.
+-- the row number `last_seq`. The checksum reveals a later UPDATE of a key.
 CREATE TABLE {schema}.key_digest (
     outbox   text    NOT NULL COLLATE "C" REFERENCES {schema}.feed ON DELETE CASCADE,
     stamp    bigint  NOT NULL,
     last_seq bigint  NOT NULL,
     events   bigint  NOT NULL,
     digest   numeric NOT NULL,
-    -- The stamp of the tick at which the running totals began.
+    -- These four stay empty. Dropping them would make an upgrade wait for a running dump.
     since bigint,
-    -- The table's count of deleted rows in the server's statistics when the totals began.
     earlier_deletes bigint,
-    -- How many rows the table had when the totals began, plus the rows of all ticks since then.
     seen bigint,
-    -- How many sequence values were used since the totals began without a tick finding their row.
     unseen bigint,
     CONSTRAINT key_digest_of_a_tick PRIMARY KEY (outbox, stamp)
 );

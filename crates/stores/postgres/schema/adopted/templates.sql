@@ -10,6 +10,7 @@ LANGUAGE sql IMMUTABLE
 RETURN CASE part
     WHEN 'tick_table' THEN {tick_table_template_text}
     WHEN 'lock_tables' THEN {lock_tables_template_text}
+    WHEN 'kept_table' THEN {kept_table_template_text}
     WHEN 'ticks' THEN {ticks_template_text}
     WHEN 'sequence_ticks' THEN {sequence_ticks_template_text}
     WHEN 'functions' THEN {functions_template_text} END;
@@ -110,7 +111,7 @@ BEGIN
 END
 $body$;
 
--- Creates or replaces the functions of an adopted table, and creates its locks if they are missing.
+-- Creates or replaces the functions and views of an adopted table, and creates missing tables.
 -- Everything belongs to the role that first adopted the table. Bodies are not checked, so that a
 -- table that was dropped does not block an upgrade.
 CREATE OR REPLACE FUNCTION {schema}.create_adopted_routines(a {schema}.adopted) RETURNS void
@@ -131,7 +132,13 @@ BEGIN
     IF is_other_role THEN
         PERFORM set_config('role', adopter, true);
     END IF;
-    PERFORM {schema}.detach_view(adoption.outbox);
+    -- If the application has a table of this name, CREATE TABLE fails.
+    IF NOT EXISTS (SELECT FROM pg_attribute AS c WHERE c.attname = 'unmapped' AND c.attrelid
+        = to_regclass(format('%I.%I', {schema_text}, adoption.outbox || '_kept')))
+    THEN
+        PERFORM {schema}.run_template('kept_table', adoption);
+    END IF;
+    PERFORM {schema}.build_views(adoption);
     IF NOT EXISTS (SELECT FROM pg_class AS c WHERE pg_get_userbyid(c.relowner) = adopter
         AND c.oid = to_regclass(format('%I.%I', {schema_text}, adoption.outbox || '_tick_lock')))
     THEN

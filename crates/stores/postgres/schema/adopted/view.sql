@@ -1,24 +1,41 @@
--- Builds the view of an adopted table so that it does not block changes to the table's columns.
+-- Builds the views of an adopted table so that they do not block changes to the table's columns.
 --
--- PostgreSQL refuses to change or drop a column that a view names. So the view names none: it
--- passes the whole row to the function NAME_row, whose body is a string and has no dependencies.
--- The planner inlines that function, so the table's indexes and the view owner's rights apply as in
--- a plain view. columns.sql writes the function, and adapts it when columns are renamed.
+-- PostgreSQL refuses to change or drop a column that a view names. So the views name none: they
+-- pass the whole row to generated functions, whose bodies are strings and have no dependencies. The
+-- planner inlines those, so the table's indexes and the view owner's rights apply as in a plain
+-- view. columns.sql and number_columns.sql write the functions, and adapt them after a rename.
+--
+-- - NAME_rows has the numbers and the place of each row, in the table or in NAME_kept.
+-- - NAME, the outbox's view, fetches the event for each of those. A union of whole events would be
+--   simpler, but the planner would then sort the whole backlog for each batch.
 
--- Moves the view's SELECT list into NAME_row, and makes the view call that function. Does nothing
--- if the view was dropped, already calls the function, or was rewritten by hand.
-CREATE OR REPLACE FUNCTION {schema}.detach_view(outbox text) RETURNS void
+-- Returns whether an outbox's view depends on the object with this `oid`.
+CREATE OR REPLACE FUNCTION {schema}.has_dependency(view regclass, class regclass, object oid)
+RETURNS boolean LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
+BEGIN
+    RETURN EXISTS (SELECT FROM pg_rewrite AS r
+        JOIN pg_depend AS d ON d.classid = 'pg_rewrite'::regclass AND d.objid = r.oid
+        WHERE r.ev_class = view AND d.refclassid = class AND d.refobjid = object);
+END
+$body$;
+
+-- Returns whether the view of an adopted table includes the table's deleted rows.
+CREATE OR REPLACE FUNCTION {schema}.reads_kept_rows(outbox text) RETURNS boolean
+LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
+    SELECT {schema}.has_dependency(to_regclass(format('%I.%I', {schema_text}::text, outbox)),
+        'pg_class', to_regclass(format('%I.%I', {schema_text}::text, outbox || '_kept')))
+$body$;
+
+-- Moves the SELECT list of a view that names the table's columns into NAME_row. Returns false, and
+-- does nothing, if the view already calls that function or was rewritten by hand.
+CREATE OR REPLACE FUNCTION {schema}.extract_row_function(outbox text) RETURNS boolean
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp SET quote_all_identifiers = off
 SET datestyle = 'ISO' SET timezone = 'UTC' SET standard_conforming_strings = off
-SET escape_string_warning = off SET check_function_bodies = off AS $body$
+SET escape_string_warning = off AS $body$
 DECLARE
-    relations    pg_catalog.record := {schema}.find_adopted(outbox);
-    row_function pg_catalog.text := format('%I.%I', {schema_text}, outbox || '_row');
-    old_routines pg_catalog.oid[] := ARRAY(SELECT p.oid FROM pg_proc AS p
-        WHERE p.pronamespace = to_regnamespace({schema_ident_text}));
-    mapped       pg_catalog.jsonb;
-    select_list  pg_catalog.text;
-    role         pg_catalog.text;
+    relations   pg_catalog.record := {schema}.find_adopted(outbox);
+    select_list pg_catalog.text := pg_get_viewdef(relations.view);
+    mapped      pg_catalog.jsonb;
 BEGIN
     SELECT jsonb_agg(jsonb_build_object('alias', c.attname, 'number', c.attnum,
         'kind', {schema}.kind_of_type(c.atttypid, c.atttypmod, y.typtype)) ORDER BY c.attnum)
@@ -27,38 +44,111 @@ BEGIN
     JOIN pg_attribute AS c ON c.attrelid = d.refobjid AND c.attnum = d.refobjsubid
     JOIN pg_type AS y ON y.oid = c.atttypid
     WHERE r.ev_class = relations.view AND d.refclassid = 'pg_class'::regclass
-        AND d.refobjid = relations.source;
-    select_list := pg_get_viewdef(relations.view);
+        AND d.refobjid = relations.source AND c.attnum > 0;
     -- Remove the FROM clause. The server prints it without the alias if the table is named "o".
     SELECT left(select_list, -length(e)) INTO select_list
     FROM unnest(ARRAY[format(' FROM %s o;', relations.source),
         format(' FROM %s;', relations.source)]) AS e
     WHERE right(select_list, length(e)) = e;
     IF mapped IS NULL OR select_list IS NULL THEN
-        RETURN;
+        RETURN false;
     END IF;
-    SELECT p.proowner::regrole INTO role FROM pg_proc AS p
-    WHERE p.proname = outbox || '_row' AND p.oid = ANY (old_routines)
+    PERFORM {schema}.write_row_function(outbox, {schema}.pin_names(select_list), mapped);
+    RETURN true;
+END
+$body$;
+
+-- Returns the query of an outbox's view. A row can be in both tables, as after a reload of the
+-- table or a move to another partition, and can be kept twice. The view shows it once.
+CREATE OR REPLACE FUNCTION {schema}.format_view(a {schema}.adopted) RETURNS text
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    adoption  ALIAS FOR $1;
+    relations pg_catalog.record := {schema}.find_adopted(adoption.outbox);
+    kept      pg_catalog.text := format('%I.%I', {schema_text}, adoption.outbox || '_kept');
+    -- Finds a kept row `t` that is the same row as `r`. OFFSET 0 keeps each search an index lookup.
+    twin      pg_catalog.text := format('EXISTS (SELECT FROM %s AS t WHERE t.seq = u.seq'
+        ' AND (NOT u.is_kept OR t.ctid < u.ctid)', kept);
+    is_first  pg_catalog.text := CASE WHEN adoption.columns
+        THEN format('NOT %s AND t.xid = u.xid OFFSET 0)', twin)
+        -- Without a transaction id, only the content tells a copy from a number that was used
+        -- twice. CASE avoids reading the payload of a row that has its number alone.
+        ELSE format('CASE WHEN %1$s OFFSET 0) THEN NOT %1$s AND (t.created_at, t.key, t.payload)'
+            ' IS NOT DISTINCT FROM (r.created_at, r.key, r.payload)'
+            ' AND (t.id_number IS NOT NULL OR t.id IS NOT DISTINCT FROM r.id) OFFSET 0)'
+            ' ELSE true END', twin) END;
+BEGIN
+    RETURN format('SELECT u.xid, u.seq, %1$s FROM %2$I.%3$I AS u CROSS JOIN LATERAL ('
+        'SELECT r.created_at, r.id, %4$s FROM %5$s AS o, %2$I.%6$I(o.*) AS r'
+        ' WHERE NOT u.is_kept AND o.tableoid = u.tableoid AND o.ctid = u.ctid AND %7$s'
+        ' UNION ALL SELECT r.created_at, coalesce(%2$I.%8$I(r.id_number), r.id), %4$s'
+        ' FROM %9$s AS r WHERE u.is_kept AND r.ctid = u.ctid AND r.unmapped IS NULL AND %7$s'
+        ' UNION ALL SELECT r.created_at, r.id, %4$s FROM %9$s AS k,'
+        ' %2$I.%6$I(%2$I.restore_unmapped_row(NULL::%5$s, k.unmapped)) AS r'
+        ' WHERE u.is_kept AND k.ctid = u.ctid AND k.unmapped IS NOT NULL AND %7$s OFFSET 0) AS e',
+        (SELECT string_agg(format('e.%I', c.attname) || CASE c.attcollation WHEN 0 THEN ''
+                ELSE format(' COLLATE %s AS %I', c.attcollation::regcollation, c.attname) END,
+                ', ' ORDER BY c.attnum)
+            FROM pg_attribute AS c WHERE c.attrelid = relations.view AND c.attnum > 2),
+        {schema_text}, adoption.outbox || '_rows',
+        'r.key, r.topic, r.type, r.content_type, r.headers, r.payload', relations.source,
+        adoption.outbox || '_row', is_first, adoption.outbox || '_uuid', kept);
+END
+$body$;
+
+-- Gives an adopted table its generated functions and both views. The outbox's view stays as it is
+-- if it was dropped, was rewritten by hand, or has passed to another role.
+CREATE OR REPLACE FUNCTION {schema}.build_views(a {schema}.adopted) RETURNS void
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp SET check_function_bodies = off
+AS $body$
+DECLARE
+    adoption     ALIAS FOR $1;
+    outbox       pg_catalog.text := adoption.outbox;
+    relations    pg_catalog.record := {schema}.find_adopted(outbox);
+    generated    pg_catalog.name[] := ARRAY(SELECT outbox || x
+        FROM unnest(ARRAY['_row', '_row_xid', '_row_seq', '_row_id', '_uuid']) AS x);
+    old_routines pg_catalog.oid[] := ARRAY(SELECT p.oid FROM pg_proc AS p
+        WHERE p.pronamespace = to_regnamespace({schema_ident_text}));
+    is_ours      boolean;
+    other        pg_catalog.record;
+BEGIN
+    SELECT p.proname, p.proowner::regrole AS role INTO other FROM pg_proc AS p
+    WHERE p.proname = ANY (generated) AND p.oid = ANY (old_routines)
         AND NOT {schema}.is_trusted_role(p.proowner, ARRAY[current_user]);
     IF FOUND THEN
         RAISE EXCEPTION 'outbox "%" needs the name %, but role % owns an object of that name;'
-            ' drop or rename that object', outbox, row_function, role USING ERRCODE = 'PR007';
+            ' drop or rename that object', outbox, other.proname, other.role
+            USING ERRCODE = 'PR007';
     END IF;
-    PERFORM {schema}.write_row_function(outbox, {schema}.pin_names(select_list), mapped);
-    EXECUTE format('CREATE OR REPLACE VIEW %s AS SELECT %s FROM %s AS o, %s(o.*) AS r',
-        relations.view,
-        (SELECT string_agg(format('r.%I', c.attname) || CASE c.attcollation WHEN 0 THEN ''
-                ELSE format(' COLLATE %s AS %I', c.attcollation::regcollation, c.attname) END,
-                ', ' ORDER BY c.attnum)
-            FROM pg_attribute AS c WHERE c.attrelid = relations.view),
-        relations.source, row_function);
+    is_ours := (SELECT pg_has_role(c.relowner, 'USAGE') FROM pg_class AS c
+        WHERE c.oid = relations.view);
+    IF is_ours THEN
+        is_ours := {schema}.extract_row_function(outbox) OR {schema}.has_dependency(relations.view,
+            'pg_proc', to_regprocedure(format('%I.%I(anyelement)', {schema_text}, generated[1])));
+    END IF;
+    PERFORM {schema}.write_number_functions(outbox);
+    IF relations.source IS NOT NULL THEN
+        -- `xmin` says when the application wrote the row, also after it has deleted it. A restore
+        -- gives a kept row a newer xmin, and leaves an id of another cluster in `written`.
+        EXECUTE format('CREATE OR REPLACE VIEW %1$I.%2$I AS SELECT %1$I.%3$I(o.*) AS xid,'
+            ' %1$I.%4$I(o.*) AS seq, false AS is_kept, o.tableoid, o.ctid, o.xmin FROM %5$s AS o'
+            ' UNION ALL SELECT k.xid, k.seq, true, k.tableoid, k.ctid,'
+            ' %1$I.choose_older_version(k.written, k.xmin) FROM %1$I.%6$I AS k', {schema_text},
+            outbox || '_rows', generated[2], generated[3], relations.source, outbox || '_kept');
+    END IF;
+    IF is_ours THEN
+        EXECUTE format('CREATE OR REPLACE VIEW %s AS %s', relations.view,
+            {schema}.format_view(adoption));
+    END IF;
     PERFORM {schema}.note_routines(old_routines);
     -- Whoever may read the view must be able to call its functions.
-    FOR role IN SELECT g.grantee::regrole FROM pg_class AS c, aclexplode(c.relacl) AS g
+    FOR other IN SELECT g.grantee::regrole AS role, p.oid::regprocedure AS routine
+        FROM pg_class AS c, aclexplode(c.relacl) AS g, pg_proc AS p
         WHERE c.oid = relations.view AND g.privilege_type = 'SELECT' AND g.grantee <> 0
+            AND p.pronamespace = c.relnamespace AND pg_has_role(p.proowner, 'USAGE')
+            AND p.proname = ANY (generated || ARRAY['guard_column', 'restore_unmapped_row']::name[])
     LOOP
-        EXECUTE format('GRANT EXECUTE ON FUNCTION %s, %I.guard_column TO %s', row_function,
-            {schema_text}, role);
+        EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO %s', other.routine, other.role);
     END LOOP;
 END
 $body$;

@@ -74,12 +74,9 @@ BEGIN
         JOIN pg_namespace AS n ON n.nspname = p.parts[1]
         JOIN pg_class AS c ON c.relnamespace = n.oid AND c.relname = p.parts[2];
     IF by_log THEN
-        RETURN NEXT adoption.source || CASE WHEN adoption.columns
-            THEN ': if its slot is lost, the undelivered'
-            ' events are read from the table' ELSE ' has no transaction ids, so after a lost slot'
-                ' all its rows are delivered again, with the same ids (add_columns => true avoids'
-                ' this)' END
-            || '; rows that the application has deleted by then are lost';
+        RETURN QUERY SELECT adoption.source || ' has no transaction ids, so after a lost slot all'
+            ' its rows are delivered again, with the same ids; add_columns => true avoids this'
+        WHERE NOT adoption.columns;
     ELSE
         RETURN NEXT adoption.source
             || ': events of one key keep their commit order only if writers lock'
@@ -114,8 +111,7 @@ BEGIN
     IF NOT coalesce((adoption.mapping->'delete')::boolean, false) THEN
         RETURN NEXT adoption.source
             || ': Postrider deletes no rows from it; delete old rows yourself,'
-            ' or add "delete": true to the mapping' || CASE WHEN by_log THEN '' ELSE '. A row'
-                ' that is deleted before its delivery is lost, unless kind = "postgres-wal"' END;
+            ' or add "delete": true to the mapping';
     END IF;
     -- A role whose rights were granted by hand may lack EXECUTE on list_column_warnings.
     IF has_function_privilege({schema_ident_text} || '.list_column_warnings(text)', 'EXECUTE') THEN

@@ -121,7 +121,6 @@ impl SourceAdapter for FeedKind {
         let opened = wrap_store(store, opening, move |store, scope| async move {
             let weaker = store.read_adopted_warnings(false).await?;
             let mut advice = collect_advice(&store, weaker, payload, scope).await?;
-            advice.attention.extend(store.find_deleted_rows().await?);
             advice.attention.extend(list_unused_slots(&store, &[]).await?);
             Ok(advice)
         });

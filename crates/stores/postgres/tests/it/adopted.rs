@@ -39,7 +39,7 @@ impl Mode {
         match self {
             Self::Columns => "SELECT postrider.adopt_table('app.outboxevent', add_columns => true)",
             Self::Ripe => {
-                "SELECT postrider.adopt_table('app.outboxevent', '{\"number\": \"number\"}')"
+                "SELECT postrider.adopt_table('app.outboxevent', '{\"number\": \"number\"}', add_columns => false)"
             }
         }
     }
@@ -624,9 +624,12 @@ async fn what_can_not_be_adopted_is_refused_with_the_remedy() {
         for (call, code, text) in [
             ("'app.view', add_columns => true", "42809", "ordinary table"),
             ("'app.parts', add_columns => true", "42809", "partitioned"),
+            ("'app.parts'", "22023", "cannot get the columns"),
             ("'app.outboxevent'", "22023", "add_columns => true"),
+            ("'app.outboxevent', '{\"number\": \"number\"}'", "22023", "drawn in advance"),
+            ("'app.outboxevent', add_columns => false", "22023", "add_columns => true"),
             (
-                "'app.outboxevent', '{\"number\": \"number\", \"key\": \"nope\"}'",
+                "'app.outboxevent', '{\"number\": \"number\", \"key\": \"nope\"}', false",
                 "42703",
                 "aggregateid",
             ),
@@ -636,12 +639,12 @@ async fn what_can_not_be_adopted_is_refused_with_the_remedy() {
                 "configure the relay with that name",
             ),
             (
-                "'app.outboxevent', '{\"number\": \"number\", \"kee\": \"aggregateid\"}'",
+                "'app.outboxevent', '{\"number\": \"number\", \"kee\": \"aggregateid\"}', false",
                 "22023",
                 "no field \"kee\"",
             ),
             ("'app.outboxevent', '[]', true", "22023", "JSON object"),
-            ("'app.other'", "22023", "CACHE 1"),
+            ("'app.other', add_columns => false", "22023", "CACHE 1"),
             ("'app.other', '{\"created_at\": \"at\"}', true", "42804", "timestamp"),
             ("'app.outboxevent', '{\"number\": \"number\"}', partitions => 0", "22023", "1024"),
         ] {
@@ -652,7 +655,10 @@ async fn what_can_not_be_adopted_is_refused_with_the_remedy() {
         let columns = "SELECT attname::text FROM pg_attribute WHERE attname LIKE 'postrider%'";
         assert_eq!(query_column(&session, columns).await, [""; 0], "a refusal adds nothing");
         // A partitioned table works as it is.
-        session.batch_execute("SELECT postrider.adopt_table('app.parts')").await.expect("adopt");
+        session
+            .batch_execute("SELECT postrider.adopt_table('app.parts', add_columns => false)")
+            .await
+            .expect("adopt");
         let text =
             query_column(&session, "SELECT postrider.adopted_warnings('parts')").await.join("\n");
         for part in
@@ -662,7 +668,7 @@ async fn what_can_not_be_adopted_is_refused_with_the_remedy() {
         }
         session.batch_execute("SELECT postrider.release_table('parts')").await.expect("release");
         session
-            .batch_execute("SELECT postrider.adopt_table('app.parts')")
+            .batch_execute("SELECT postrider.adopt_table('app.parts', add_columns => false)")
             .await
             .expect("adopt again");
     }

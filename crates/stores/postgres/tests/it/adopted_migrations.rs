@@ -118,7 +118,7 @@ async fn renamed_columns_are_followed_and_no_event_changes(version: Version) {
 async fn a_read_only_reader_follows_a_rename_and_gets_no_other_column(version: Version) {
     let database = create_database(version);
     let client = open_session(&database.url()).await;
-    let adopt = "SELECT postrider.adopt_table('box', partitions => 1)";
+    let adopt = "SELECT postrider.adopt_table('box', partitions => 1, add_columns => false)";
     run(&client, &format!("{TABLE}; {INSERT}; {adopt}")).await;
     run(&client, TICK).await;
     let reader = open_session(&database.url()).await;
@@ -149,7 +149,8 @@ async fn a_restored_table_is_read_by_names_and_then_follows_a_rename(version: Ve
     let client = open_session(&original.url()).await;
     // Each column gets the number of its neighbour in the copy.
     let table = TABLE.replace("(id serial", "(gone int, id serial");
-    let adopt = "ALTER TABLE box DROP gone; SELECT postrider.adopt_table('box')";
+    let adopt =
+        "ALTER TABLE box DROP gone; SELECT postrider.adopt_table('box', add_columns => false)";
     run(&client, &format!("{table}; {adopt}; {INSERT}; {SWAP}")).await;
     run(&client, TICK).await;
     run(&open_session(&copy.url()).await, "DROP SCHEMA postrider CASCADE").await;
@@ -187,9 +188,9 @@ async fn an_upgrade_frees_the_columns_and_changes_no_event(version: Version) {
     // After these changes, the mapping alone would choose other columns than the view has.
     let before = format!(
         r#"{TABLE}; ALTER TABLE box ADD at timestamptz DEFAULT now(); {INSERT};
-        SELECT postrider.adopt_table('box', '{{"key": "at", "topic": {{"value": "a\\b''c"}}}}');
+        SELECT postrider.adopt_table('box', '{{"key": "at", "topic": {{"value": "a\\b''c"}}}}', add_columns => false);
         ALTER TABLE box RENAME payload TO body; ALTER TABLE box ADD headers json DEFAULT '{{}}';
-        SELECT postrider.adopt_table('box', '{{"payload": "body"}}', outbox => 'plain')"#
+        SELECT postrider.adopt_table('box', '{{"payload": "body"}}', outbox => 'plain', add_columns => false)"#
     );
     run(&client, &before).await;
     let rows = "SELECT b::text FROM postrider.box AS b";
@@ -206,7 +207,11 @@ async fn an_upgrade_frees_the_columns_and_changes_no_event(version: Version) {
 async fn a_local_time_is_reported_until_its_zone_is_named(version: Version) {
     let database = create_database(version);
     let client = open_session(&database.url()).await;
-    run(&client, &format!("{TABLE}; {INSERT}; SELECT postrider.adopt_table('box')")).await;
+    run(
+        &client,
+        &format!("{TABLE}; {INSERT}; SELECT postrider.adopt_table('box', add_columns => false)"),
+    )
+    .await;
     run(&client, "SET timezone = 'America/Los_Angeles'").await;
     let warnings: String = query_value(&client, WARNINGS).await;
     run(&client, find_remedy(&warnings)).await;
@@ -214,7 +219,9 @@ async fn a_local_time_is_reported_until_its_zone_is_named(version: Version) {
     assert!(query_value::<bool>(&client, is_right).await);
     assert!(!query_value::<String>(&client, WARNINGS).await.contains("time zone"));
     for zone in [r#""+02:00""#, r#""Mars""#, "2"] {
-        let adopt = format!(r#"SELECT postrider.adopt_table('box', '{{"time_zone": {zone}}}')"#);
+        let adopt = format!(
+            r#"SELECT postrider.adopt_table('box', '{{"time_zone": {zone}}}', add_columns => false)"#
+        );
         assert_eq!(expect_error(&client, &adopt).await.0, "22023", "{zone}");
     }
 }
@@ -222,7 +229,7 @@ async fn a_local_time_is_reported_until_its_zone_is_named(version: Version) {
 async fn outside_utc_a_local_time_is_not_used_until_its_zone_is_named(version: Version) {
     let database = create_database(version);
     let client = open_session(&database.url()).await;
-    let adopt = "SELECT postrider.adopt_table('box')";
+    let adopt = "SELECT postrider.adopt_table('box', add_columns => false)";
     let is_unused = "SELECT created_at IS NULL FROM postrider.box";
     run(&client, &format!("{TABLE}; {INSERT}")).await;
     // London is in UTC for half of the year. A later call from another zone changes nothing.
@@ -267,7 +274,8 @@ async fn only_a_call_that_omits_a_mapped_field_gets_a_warning(version: Version) 
     let database = create_database(version);
     run(&open_session(&database.url()).await, TABLE).await;
     for (mapping, warnings) in [(r#"{"key": "type"}"#, 0), (r#"{"key": "key"}"#, 0), ("{}", 1)] {
-        let adopt = format!("SELECT postrider.adopt_table('box', '{mapping}')");
+        let adopt =
+            format!("SELECT postrider.adopt_table('box', '{mapping}', add_columns => false)");
         let notices = collect_notices(&database.url(), &adopt).await;
         let found = notices.iter().filter(|text| text.starts_with("the mapping of outbox"));
         assert_eq!(found.count(), warnings, "{mapping}: {notices:?}");

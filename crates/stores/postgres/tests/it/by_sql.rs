@@ -301,7 +301,7 @@ async fn a_reader_follows_the_feed_on_a_standby() {
         for sql in [
             "SELECT postrider.append('k', 't', 'T', 'x'::text)",
             "SELECT postrider.raise_partitions('outbox', 16)",
-            "SELECT postrider.adopt_table('item', '{\"key\": \"id\"}')",
+            "SELECT postrider.adopt_table('item', '{\"key\": \"id\"}', add_columns => false)",
             "SELECT postrider.setup_feed('item', '{id}', events => '{deleted}')",
             "SELECT postrider.lock_feed('f', 0)",
         ] {

@@ -121,7 +121,7 @@ async fn an_adopted_table_sleeps_too(version: Version) {
     let mut fixture = Fixture::new(version, 1).await;
     let client = fixture.connect().await;
     let url = fixture.database.url();
-    for (name, how) in [("a", "add_columns => true"), ("b", r#"'{"number": "number"}'"#)] {
+    for (name, how) in [("a", "add_columns => true"), ("b", r#"'{"number": "number"}', false"#)] {
         let adopt = format!(
             "CREATE TABLE {name} (number bigserial PRIMARY KEY, id uuid DEFAULT gen_random_uuid(),
                 aggregatetype text, aggregateid text, type text, payload jsonb);

@@ -87,7 +87,7 @@ async fn every_wait_for_a_forgotten_lock_ends() {
 async fn reads_fail_and_name_the_session_that_prevents_ticks() {
     let fixture = Fixture::new(Version::V18, 1).await;
     let adopt = "CREATE TABLE t (id bigserial, key text, topic text, type text, payload text);
-        SELECT postrider.adopt_table('t', partitions => 1);
+        SELECT postrider.adopt_table('t', partitions => 1, add_columns => false);
         INSERT INTO t VALUES (DEFAULT, 'k', 't', 'T', '')";
     fixture.database.psql(adopt).expect("adopt");
     let config = PostgresConfig::new(fixture.database.url()).outbox("t");

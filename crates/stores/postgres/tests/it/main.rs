@@ -32,6 +32,8 @@ mod fleet;
 mod function_pages;
 mod hostile;
 mod hostile_names;
+mod keep_triggers;
+mod kept_numbers;
 mod later;
 mod leases;
 mod locks;

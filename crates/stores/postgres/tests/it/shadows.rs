@@ -103,7 +103,7 @@ async fn a_routine_compiled_by_its_caller_uses_no_shadow(version: Version) {
     let fixture = Fixture::new(version, 1).await;
     let adopt = "CREATE TABLE t (id bigserial, key text, topic text, type text, payload text);
         CREATE TABLE u (id bigserial, key text, topic text, type text, payload text);
-        SELECT postrider.adopt_table('t'), postrider.adopt_table('u', add_columns => true)";
+        SELECT postrider.adopt_table('t', add_columns => false), postrider.adopt_table('u', add_columns => true)";
     fixture.database.psql(adopt).expect("adopt");
     let client = fixture.connect().await;
     client.batch_execute(include_str!("sql/shell_types.sql")).await.expect("create the shadows");
@@ -121,7 +121,7 @@ async fn every_routine_pins_its_path() {
     PostgresStore::open(json).await.expect("open");
     let client = fixture.connect().await;
     let adopt = "CREATE TABLE t (id bigserial, key text, topic text, type text, payload text);
-        SELECT postrider.adopt_table('t')";
+        SELECT postrider.adopt_table('t', add_columns => false)";
     client.batch_execute(adopt).await.expect("adopt");
     // An SQL-standard body was resolved when it was created.
     let unpinned = "SELECT string_agg(proname, ', ') FROM pg_proc
@@ -131,7 +131,7 @@ async fn every_routine_pins_its_path() {
     // That one must be inlined, so it names the schema of each function instead.
     let shadow = r#"CREATE FUNCTION json_build_object(text, text) RETURNS json RETURN '{}'::json;
         CREATE FUNCTION payload(record) RETURNS text LANGUAGE plpgsql AS 'BEGIN RETURN $1; END';
-        SELECT postrider.adopt_table('t', '{"headers": {"columns": {"a": {"value": "b"}}}}');
+        SELECT postrider.adopt_table('t', '{"headers": {"columns": {"a": {"value": "b"}}}}', add_columns => false);
         INSERT INTO t DEFAULT VALUES"#;
     client.batch_execute(shadow).await.expect("shadow");
     let headers: String = query_value(&client, "SELECT headers FROM postrider.t").await;

@@ -36,7 +36,7 @@ const SETTINGS: [&str; 5] = [
     "bytea_output = 'escape'",
 ];
 const ADOPT: &str = "SELECT postrider.adopt_table('box', add_columns => true),
-    postrider.adopt_table('box', outbox => 'numbered')";
+    postrider.adopt_table('box', outbox => 'numbered', add_columns => false)";
 
 async fn run(client: &Client, sql: &str) {
     client.batch_execute(sql).await.expect(sql);

@@ -114,7 +114,7 @@ async fn one_statement_restores_each_use_that_version_12_allowed(version: Versio
         CREATE TRIGGER note AFTER INSERT ON postrider.outbox FOR EACH ROW EXECUTE FUNCTION note();
         CREATE TABLE box (id serial PRIMARY KEY, key text, topic text, type text, payload text);
         ALTER TABLE box OWNER TO {};
-        SELECT postrider.adopt_table('box');
+        SELECT postrider.adopt_table('box', add_columns => false);
         SELECT postrider.setup_feed('box', '{{key}}', payload => 'row')",
         one.name
     );
@@ -130,7 +130,7 @@ async fn one_statement_restores_each_use_that_version_12_allowed(version: Versio
         as_role(&late, EMIT),
         as_role(&late, INSERT),
         read.to_owned(),
-        "SELECT postrider.adopt_table('box')".to_owned(),
+        "SELECT postrider.adopt_table('box', add_columns => false)".to_owned(),
     ];
     for sql in &uses {
         admin.batch_execute(sql).await.expect_err(sql);

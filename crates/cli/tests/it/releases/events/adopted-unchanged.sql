@@ -1,7 +1,7 @@
 -- The columns of Debezium's outbox router, but an integer id.
 CREATE TABLE outboxevent (
     id bigserial PRIMARY KEY, aggregatetype text, aggregateid text, type text, payload json);
-SELECT postrider.adopt_table('outboxevent');
+SELECT postrider.adopt_table('outboxevent', add_columns => false);
 -- Each round
 DELETE FROM sample WHERE content_type <> 'application/json';
 INSERT INTO outboxevent (aggregatetype, aggregateid, type, payload)

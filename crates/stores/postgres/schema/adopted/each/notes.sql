@@ -1,5 +1,4 @@
--- Detects changes to one adopted table that could lose events: reused ids, updated keys, and rows
--- that were deleted before they were read.
+-- Detects changes to one adopted table that could lose events: reused ids and updated keys.
 --
 -- A tick is a batch of newly committed rows. Each tick stores a checksum of its rows' keys, and
 -- reads verify it. A key determines its event's partition of the feed, so an updated key can move
@@ -63,18 +62,12 @@ EXCEPTION WHEN SQLSTATE 'PR010' THEN
 END
 $body$;
 
--- Checks for reused ids, and stores a new tick's checksum. It runs in the tick's transaction.
---
--- It also keeps a running total of the rows that ticks have seen. If the remaining rows plus the
--- deletes in the server's statistics exceed that total, rows were deleted unread, which
--- src/adopted.rs reports. The statistics are not exact, so the totals begin again after a day.
+-- Checks for reused ids and numbers, and stores a new tick's checksum. It runs in the tick's
+-- transaction.
 CREATE OR REPLACE FUNCTION {schema}.{outbox_note}(tick bigint) RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp SET row_security = on AS $body$
 DECLARE
-    problem    pg_catalog.text := {schema}.mark_event_ids({outbox_text}, NULL, false);
-    deletes    bigint;
-    summary    pg_catalog.record;
-    table_rows bigint;
+    problem pg_catalog.text := {schema}.mark_event_ids({outbox_text}, NULL, false);
 BEGIN
     IF problem IS NOT NULL THEN
         RAISE EXCEPTION '%, then restart the relay', problem USING ERRCODE = 'PR006';
@@ -82,39 +75,17 @@ BEGIN
     IF {schema}.is_log_only({outbox_text}) THEN
         RETURN;
     END IF;
-    SELECT * INTO summary FROM {schema}.{outbox_digest}(tick, NULL);
-    IF summary.events IS NULL THEN
-        RETURN;
-    END IF;
-    deletes := {schema}.count_deletes({outbox_text});
-    INSERT INTO {schema}.key_digest
-        SELECT k.outbox, tick, coalesce(summary.last_seq, 0), summary.events,
-            coalesce(summary.digest, 0), k.since, k.earlier_deletes, k.seen + summary.events,
-            k.unseen + t.seq_hi - p.seq_hi - summary.events
-        FROM (SELECT n.stamp, n.seq_hi FROM {schema}.{outbox_tick} AS n
-            WHERE n.stamp < tick ORDER BY n.stamp DESC LIMIT 1) AS p
-        JOIN {schema}.key_digest AS k ON k.outbox = {outbox_text} AND k.stamp = p.stamp
-        JOIN {schema}.{outbox_tick} AS t ON t.stamp = tick
-        WHERE (k.stamp - k.since) >> 16 < 86400000 AND summary.events < 1000000
-            -- If the count of deletes has fallen, the statistics were reset, and the totals must
-            -- begin again. In the totals' first minute, assume that the statistics only lag.
-            AND (deletes >= k.earlier_deletes OR (tick - k.since) >> 16 < 60000);
-    IF NOT FOUND THEN
-        -- Begin new totals with the table's row count. Counting a large table takes too long, so
-        -- use the last sequence value as an upper bound there.
-        SELECT count(*) INTO table_rows FROM (SELECT FROM {schema}.{outbox} LIMIT 100000) AS l;
-        INSERT INTO {schema}.key_digest
-            SELECT {outbox_text}, tick, coalesce(summary.last_seq, 0), summary.events,
-                coalesce(summary.digest, 0), tick, deletes,
-                CASE WHEN table_rows < 100000 THEN table_rows ELSE t.seq_hi END, 0
-            FROM {schema}.{outbox_tick} AS t WHERE t.stamp = tick;
-    END IF;
+    PERFORM {schema}.{outbox_check_kept}((SELECT t.seq_hi FROM {schema}.{outbox_tick} AS t
+        WHERE t.stamp < tick ORDER BY t.stamp DESC LIMIT 1));
+    INSERT INTO {schema}.key_digest (outbox, stamp, last_seq, events, digest)
+        SELECT {outbox_text}, tick, coalesce(d.last_seq, 0), d.events, coalesce(d.digest, 0)
+        FROM {schema}.{outbox_digest}(tick, NULL) AS d WHERE d.events IS NOT NULL;
 END
 $body$;
 
 -- Verifies the checksums of the ticks that a read has just completed. If a key was updated, it
 -- requests that consumers read that tick again. A tick whose row count has changed is skipped,
--- because the application may delete delivered rows.
+-- because the application may drop a partition.
 CREATE OR REPLACE FUNCTION {schema}.{outbox_keys}(after_stamp bigint, last_stamp bigint)
 RETURNS void LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
 SET row_security = on AS $body$

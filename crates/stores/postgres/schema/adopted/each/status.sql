@@ -17,7 +17,8 @@ BEGIN
     PERFORM {schema}.check_row_security({outbox_text}, login);
     -- The callers run with row_security on, so a policy on Postrider's own tables would hide rows
     -- silently. Here it is off, so this query raises an error if such a policy applies.
-    PERFORM FROM {schema}.{outbox_tick}, {schema}.generation, {schema}.adopted WHERE false;
+    PERFORM FROM {schema}.{outbox_tick}, {schema}.{outbox_kept}, {schema}.generation,
+        {schema}.adopted WHERE false;
 END
 $body$;
 
@@ -54,9 +55,10 @@ BEGIN
         RETURN coalesce({schema}.find_id_problem({outbox_text}),
             {schema}.find_reused_ids({outbox_text}));
     END IF;
+    PERFORM {schema}.{outbox_check_kept}(newest_tick.seq_hi);
     -- Read the rows before the sequence. In the other order, a concurrent insert would look like a
     -- row above the sequence's value.
-    SELECT max(l.seq) INTO highest_seq FROM {schema}.{outbox} AS l;
+    SELECT max(l.seq) INTO highest_seq FROM {schema}.{outbox_rows} AS l;
     sequence_value := coalesce(pg_sequence_last_value({outbox_seq_text}::regclass), 0);
     IF highest_seq > sequence_value THEN
         RETURN format('outbox "%s" has rows up to number %s, but its sequence is at %s, and the'

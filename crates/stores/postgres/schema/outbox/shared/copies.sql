@@ -14,16 +14,14 @@
 CREATE OR REPLACE FUNCTION {schema}.list_new_rows(outbox text, since xid, most bigint)
 RETURNS TABLE (leaf oid, place tid, seq bigint)
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp SET jit = off AS $body$
-DECLARE
-    numbering pg_catalog.record := {schema}.find_numbering(outbox);
 BEGIN
-    RETURN QUERY EXECUTE format('SELECT o.tableoid, o.ctid, o.%3$s FROM %1$s AS o'
-        ' WHERE o.%2$s > $1 AND o.%2$s < pg_snapshot_xmax(pg_current_snapshot())'
-        ' AND %4$I.widen_xid(o.xmin) >= o.%2$s AND NOT EXISTS (SELECT FROM %1$s AS b'
-        ' WHERE b.%3$s = o.%3$s - 1 AND b.xmin = o.xmin AND b.%2$s <> o.%2$s UNION ALL'
-        ' SELECT FROM %1$s AS b WHERE b.%3$s = o.%3$s + 1 AND b.xmin = o.xmin'
-        ' AND b.%2$s <> o.%2$s) ORDER BY o.%2$s, o.%3$s LIMIT $2',
-        numbering.source, numbering.xid, numbering.seq, {schema_text})
+    RETURN QUERY EXECUTE format('SELECT o.tableoid, o.ctid, o.seq FROM %1$s AS o'
+        ' WHERE o.xid > $1 AND o.xid < pg_snapshot_xmax(pg_current_snapshot())'
+        ' AND %2$I.widen_xid(o.xmin) >= o.xid AND NOT EXISTS (SELECT FROM %1$s AS b'
+        ' WHERE b.seq = o.seq - 1 AND b.xmin = o.xmin AND b.xid <> o.xid UNION ALL'
+        ' SELECT FROM %1$s AS b WHERE b.seq = o.seq + 1 AND b.xmin = o.xmin'
+        ' AND b.xid <> o.xid) ORDER BY o.xid, o.seq LIMIT $2',
+        {schema}.find_rows(outbox), {schema_text})
         USING {schema}.widen_xid(since), most;
 END
 $body$;
@@ -40,11 +38,11 @@ DECLARE
     max_seq       bigint;
     has_overlap   boolean;
 BEGIN
-    EXECUTE format('SELECT (SELECT max(o.%3$s) FROM %1$s AS o WHERE o.%3$s < 1::bigint << 62),'
-        ' EXISTS (SELECT FROM (SELECT o.xmin AS version, o.%2$s AS xid FROM %1$s AS o'
-        ' WHERE o.%3$s >= $1 ORDER BY o.%3$s LIMIT 10000) AS o'
-        ' WHERE o.xid <= $2 OR %4$I.widen_xid(o.version) < o.xid)',
-        numbering.source, numbering.xid, numbering.seq, {schema_text})
+    EXECUTE format('SELECT (SELECT max(o.seq) FROM %1$s AS o WHERE o.seq < 1::bigint << 62),'
+        ' EXISTS (SELECT FROM (SELECT o.xmin AS version, o.xid FROM %1$s AS o'
+        ' WHERE o.seq >= $1 ORDER BY o.seq LIMIT 10000) AS o'
+        ' WHERE o.xid <= $2 OR %2$I.widen_xid(o.version) < o.xid)',
+        {schema}.find_rows(outbox), {schema_text})
         INTO max_seq, has_overlap USING first_new_seq, {schema}.widen_xid(since);
     RETURN greatest(max_seq, head) > coalesce(pg_sequence_last_value(numbering.sequence), 0)
         OR has_overlap OR coalesce(first_new_seq <= head, false);

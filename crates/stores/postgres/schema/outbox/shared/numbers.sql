@@ -36,18 +36,26 @@ BEGIN
 END
 $body$;
 
+-- Returns the relation that has the columns xid, seq, tableoid, ctid and xmin for every row of an
+-- outbox. For an adopted table, that is a view that includes its deleted rows.
+CREATE OR REPLACE FUNCTION {schema}.find_rows(outbox text) RETURNS regclass
+LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
+    SELECT format('%I.%I', {schema_text}::text,
+        CASE ({schema}.find_numbering(outbox)).xid WHEN 'xid' THEN outbox
+            ELSE outbox || '_rows' END)::regclass
+$body$;
+
 -- Returns whether the row with sequence value `seq` was written after the tick with the given
 -- system identifier and transaction id. Returns false if that tick was created in another cluster.
 CREATE OR REPLACE FUNCTION {schema}.is_written_after(
     outbox text, seq bigint, system bigint, own xid8
 ) RETURNS boolean LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    numbering      pg_catalog.record := {schema}.find_numbering(outbox);
     is_later       boolean;
     current_system bigint := {schema}.read_system_id();
 BEGIN
-    EXECUTE format('SELECT EXISTS (SELECT FROM %s AS o WHERE o.%s = $1'
-        ' AND %I.is_newer_version(o.xmin, $2))', numbering.source, numbering.seq, {schema_text})
+    EXECUTE format('SELECT EXISTS (SELECT FROM %s AS o WHERE o.seq = $1'
+        ' AND %I.is_newer_version(o.xmin, $2))', {schema}.find_rows(outbox), {schema_text})
         INTO is_later USING seq, own;
     IF is_later AND -1 IN (system, current_system) THEN
         -- The system identifier is unavailable (-1). Check instead that the tick was not restored
@@ -68,14 +76,28 @@ CREATE OR REPLACE FUNCTION {schema}.count_misnumbered(
     outbox text, head bigint, drawn bigint, own xid8
 ) RETURNS bigint LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    numbering pg_catalog.record := {schema}.find_numbering(outbox);
-    total     bigint;
+    total bigint;
 BEGIN
-    EXECUTE format('SELECT count(*) FROM ((SELECT %3$I.is_newer_version(o.xmin, $3) FROM %1$s AS o'
-        ' WHERE o.%2$s <= least($1, $2) ORDER BY o.%2$s DESC LIMIT $4) UNION ALL (SELECT true'
-        ' FROM %1$s AS o WHERE o.%2$s > greatest($1, $2) LIMIT $4)) AS r (counts) WHERE r.counts',
-        numbering.source, numbering.seq, {schema_text}) INTO total USING head, drawn, own, 100000;
+    EXECUTE format('SELECT count(*) FROM ((SELECT %2$I.is_newer_version(o.xmin, $3) FROM %1$s AS o'
+        ' WHERE o.seq <= least($1, $2) ORDER BY o.seq DESC LIMIT $4) UNION ALL (SELECT true'
+        ' FROM %1$s AS o WHERE o.seq > greatest($1, $2) LIMIT $4)) AS r (counts) WHERE r.counts',
+        {schema}.find_rows(outbox), {schema_text}) INTO total USING head, drawn, own, 100000;
     RETURN total;
+END
+$body$;
+
+-- Sorts rows that were numbered before and after a reset of the sequence. The query `rows` returns
+-- their tableoid, ctid, transaction id and number. `head` and `own` are the sequence value and the
+-- transaction id of the newest tick. The reset is dated by the first row that reuses a number.
+CREATE OR REPLACE FUNCTION {schema}.list_in_write_order(rows text, head bigint, own xid8)
+RETURNS TABLE (leaf oid, place tid)
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+BEGIN
+    RETURN QUERY EXECUTE format('SELECT r.leaf, r.place FROM (SELECT o.*,'
+        ' o.seq <= $1 AND o.xid > $2 OR rank() OVER (PARTITION BY o.seq ORDER BY o.xid) > 1'
+        ' FROM (%s) AS o (leaf, place, xid, seq)) AS r (leaf, place, xid, seq, is_reused)'
+        ' ORDER BY bool_or(r.is_reused) OVER (ORDER BY r.xid), r.seq, r.xid', rows)
+        USING head, own;
 END
 $body$;
 
@@ -91,6 +113,9 @@ CREATE OR REPLACE FUNCTION {schema}.renumber(outbox text) RETURNS bigint
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp SET row_security = off AS $body$
 DECLARE
     numbering       pg_catalog.record := {schema}.find_numbering(outbox);
+    all_rows        pg_catalog.regclass;
+    kept_rows       pg_catalog.regclass :=
+        to_regclass(format('%I.%I', {schema_text}, outbox || '_kept'));
     tick_snapshot   pg_catalog.pg_snapshot;
     tick_floor      bigint;
     tick_xid        pg_catalog.xid8;
@@ -115,24 +140,28 @@ BEGIN
     EXECUTE format('SELECT snap, floor, own, seq_hi, xmin FROM %I.%I ORDER BY stamp DESC LIMIT 1',
         {schema_text}, outbox || '_tick')
         INTO STRICT tick_snapshot, tick_floor, tick_xid, tick_seq_hi, tick_xmin;
+    all_rows := {schema}.find_rows(outbox);
     -- Advance the sequence past all used values. Ignore values from 2^62 up, so that one forged row
     -- with a huge value cannot exhaust the sequence.
-    EXECUTE format('SELECT setval($1, greatest(max(o.%1$s), pg_sequence_last_value($1), $2, 1))'
-        ' FROM %2$s AS o WHERE o.%1$s < 1::bigint << 62', numbering.seq, numbering.source)
+    EXECUTE format('SELECT setval($1, greatest(max(o.seq), pg_sequence_last_value($1), $2, 1))'
+        ' FROM %s AS o WHERE o.seq < 1::bigint << 62', all_rows)
         USING numbering.sequence, tick_seq_hi;
     -- Give new sequence values to the rows written after the newest tick. If that tick was restored
     -- (its xmin differs from `own`), renumber only the rows appended since the restore.
     FOR row_table, row_id IN EXECUTE format(CASE WHEN tick_xmin <> tick_xid::xid
-            THEN 'SELECT o.leaf AS tableoid, o.place AS ctid'
-                ' FROM %4$I.list_new_rows($5, $6, NULL) AS o ORDER BY o.seq'
-            ELSE 'SELECT o.tableoid, o.ctid FROM %1$s AS o'
-                ' WHERE o.%3$s > $4 OR NOT pg_visible_in_snapshot(o.%2$s, $1)'
-                ' AND (o.%3$s > $2 OR %4$I.is_newer_version(o.xmin, $3)) ORDER BY o.%3$s' END,
-        numbering.source, numbering.xid, numbering.seq, {schema_text})
-        USING tick_snapshot, tick_floor, tick_xid, tick_seq_hi, outbox, tick_xmin
+            THEN 'SELECT o.leaf, o.place FROM %I.list_new_rows($1, $2, NULL) AS o ORDER BY o.seq'
+            ELSE 'SELECT o.leaf, o.place FROM %I.list_in_write_order($3, $4, $5) AS o' END,
+        {schema_text})
+        USING outbox, tick_xmin, format('SELECT o.tableoid, o.ctid, o.xid, o.seq FROM %1$s AS o'
+            ' WHERE o.seq > %3$s OR NOT pg_visible_in_snapshot(o.xid, %4$L)'
+            ' AND (o.seq > %5$s OR %2$I.is_newer_version(o.xmin, %6$L))', all_rows, {schema_text},
+            tick_seq_hi, tick_snapshot, tick_floor, tick_xid), tick_seq_hi, tick_xid
     LOOP
-        EXECUTE format('UPDATE %s SET %s = DEFAULT, %s = DEFAULT WHERE tableoid = $1 AND ctid = $2',
-            numbering.source, numbering.xid, numbering.seq) USING row_table, row_id;
+        EXECUTE CASE WHEN row_table = kept_rows
+            THEN format('UPDATE %s SET xid = pg_current_xact_id(), seq = nextval($3)', kept_rows)
+            ELSE format('UPDATE %s SET %s = DEFAULT, %s = DEFAULT', numbering.source, numbering.xid,
+                numbering.seq) END || ' WHERE tableoid = $1 AND ctid = $2'
+            USING row_table, row_id, numbering.sequence;
         renumbered_rows := renumbered_rows + 1;
     END LOOP;
     IF are_ids_reused THEN

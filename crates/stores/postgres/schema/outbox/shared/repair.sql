@@ -162,7 +162,7 @@ BEGIN
 END
 $body$;
 
--- Repairs privileges, ticks and sequences, and returns one sentence for each repair. If the
+-- Repairs privileges, ticks, sequences and triggers, and returns a sentence for each repair. If the
 -- configuration rows were lost, refill_setup must run first.
 CREATE OR REPLACE FUNCTION {schema}.repair(outbox text) RETURNS SETOF text
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
@@ -183,6 +183,7 @@ BEGIN
     RETURN QUERY SELECT r FROM {schema}.repair_numbers(outbox) AS r WHERE r IS NOT NULL;
     IF {schema}.has_all_features() THEN
         RETURN QUERY SELECT {schema}.hook_repair_ids(outbox);
+        RETURN QUERY SELECT {schema}.hook_add_triggers();
     END IF;
     IF {schema}.resume_shared_sequences() THEN
         RETURN NEXT 'moved the sequences of dead letters and documents past their rows';

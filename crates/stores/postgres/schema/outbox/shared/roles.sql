@@ -71,18 +71,20 @@ LANGUAGE sql IMMUTABLE SET search_path = pg_catalog, pg_temp AS $body$
             'read_table_feed', 'known_table_feed', 'primary_key_of', 'row_with_key',
             'table_feed_warnings', 'heirs_without_feed', 'is_trusted_role', 'list_reachable',
             'find_untrusted_object', 'check_table_trust', 'find_adopted', 'list_hooks',
-            'find_delete_obstacle', 'find_write_obstacle', 'list_adopted_problems', 'guard_column']
+            'find_delete_obstacle', 'find_write_obstacle', 'list_adopted_problems', 'guard_column',
+            'restore_unmapped_row', 'find_keep_problem', 'list_keep_triggers', 'list_parts',
+            'reads_kept_rows', 'has_dependency']
         WHEN 'relay' THEN ARRAY['log_table', 'log_numbers', 'find_mapped_columns',
             'check_event_ids', 'remove_expired_documents', 'finish_upgrade', 'find_work',
             'needs_tick', 'can_prune', 'has_expired_documents', 'find_own_relation',
-            'count_deletes', 'has_all_features', 'hook_find_due_ms', 'hook_list_log_bases']
+            'has_all_features', 'hook_find_due_ms', 'hook_list_log_bases']
         ELSE '{}' END,
     CASE part
         WHEN 'writer' THEN ARRAY['_append', '_append_one', '_append_all', '_lock_keys', '_lock_all',
             '_append_json', '_append_many', '_appended', '_append_at', '_append_json_at',
             '_append_all_at', '_append_later', '_cancel']
         WHEN 'reader' THEN ARRAY['_tick', '_due', '_ended', '_read', '_place', '_drawing', '_check',
-            '_payload', '_row', '_problem', '_move_due']
+            '_payload', '_row', '_row_xid', '_row_seq', '_uuid', '_problem', '_move_due']
         WHEN 'relay' THEN ARRAY['_passed', '_forgettable', '_leaf', '_occupied', '_settled',
             '_count', '_next_segment', '_rotate', '_prune', '_empty', '_prunable', '_unaccounted',
             '_ids', '_keys']

@@ -19,6 +19,15 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.is_newer_version(version xid, own xid8) RETURNS boolean
 LANGUAGE sql STABLE RETURN age(version) >= 0 AND age(version) < age(own::xid);
 
+-- Returns whether a row with the xmin `version` may have been written by the transaction `since`
+-- or a later one. Like widen_xid, it allows for 2^20 ids that have not ended yet.
+CREATE OR REPLACE FUNCTION {schema}.may_be_newer_version(version xid, since xid8) RETURNS boolean
+LANGUAGE sql STABLE RETURN age(version) >= -1048576 AND age(version) <= age(since::xid);
+
+-- Returns `earlier` if it is older than the xmin `version`, and otherwise `version`.
+CREATE OR REPLACE FUNCTION {schema}.choose_older_version(earlier xid, version xid) RETURNS xid
+LANGUAGE sql STABLE RETURN CASE WHEN age(earlier) > age(version) THEN earlier ELSE version END;
+
 -- Returns whether this transaction wrote a visible row with the xmin `version`. After a savepoint,
 -- that is a later id than the transaction's own. If it is still in progress, it must be ours,
 -- because nobody else could see the row.

@@ -1,0 +1,95 @@
+-- What the triggers of all adopted tables share: each/keep.sql calls these functions to save a row
+-- that the mapping does not fit, and the rows of a TRUNCATE.
+
+-- Returns the adopted table if NAME_row reads each of its columns by the right name and as the
+-- right kind. Otherwise it returns NULL, and a deleted row is saved whole.
+--
+-- It is declared IMMUTABLE so that it runs once, at planning. Its result is then a constant in the
+-- plan, which makes the server plan again when that table is altered. An older plan would read a
+-- dropped column as NULL.
+CREATE OR REPLACE FUNCTION {schema}.find_fitting_table(outbox text) RETURNS regclass
+LANGUAGE plpgsql IMMUTABLE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    source pg_catalog.regclass := ({schema}.find_adopted(outbox)).source;
+    header pg_catalog.jsonb := {schema}.read_row_header(outbox);
+BEGIN
+    RETURN (SELECT source FROM {schema}.locate_columns(source, header) AS c
+        LEFT JOIN pg_attribute AS a ON a.attrelid = source AND a.attnum = c.number
+        HAVING bool_and((c.name = c.noted->>'name'
+            AND (c.kind = c.noted->>'kind' OR ARRAY[c.kind, c.noted->>'kind'] <@ '{json,jsonb}')
+            -- The text of such a column must follow the reader's settings, not the application's.
+            AND NOT ({schema}.is_from_version_12(outbox) AND {schema}.has_session_text(a.atttypid)
+                AND strpos(header->>'fields', quote_ident(c.noted->>'alias') || ')::text') > 0)
+        ) IS TRUE));
+END
+$body$;
+
+-- Returns the transaction id, the number and the JSON of a row that the mapping does not fit. If
+-- the row has no JSON form, the relay reports it as a dead letter.
+CREATE OR REPLACE FUNCTION {schema}.describe_unmapped_row(
+    outbox text, deleted anyelement, OUT xid xid8, OUT seq bigint, OUT unmapped json
+) LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
+BEGIN
+    EXECUTE (SELECT format('SELECT %s, ($1).%I', coalesce('($1).' || quote_ident(n.xid), 'NULL'),
+        n.seq) FROM {schema}.find_number_columns(outbox) AS n) INTO xid, seq USING deleted;
+    unmapped := to_json(deleted);
+EXCEPTION WHEN OTHERS THEN
+    NULL;
+END
+$body$;
+
+-- Turns the JSON of a deleted row into a row of the table as it is now. `blank` is a NULL of the
+-- table's type, and is returned if the values no longer fit, because one row must not stop a read.
+CREATE OR REPLACE FUNCTION {schema}.restore_unmapped_row(blank anyelement, unmapped json)
+RETURNS anyelement LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
+BEGIN
+    RETURN json_populate_record(blank, unmapped);
+EXCEPTION WHEN OTHERS THEN
+    RETURN blank;
+END
+$body$;
+
+-- Saves the rows of the table or partition `truncated` that retention has not passed. It also saves
+-- those of the partitions below it that have no trigger of their own yet.
+CREATE OR REPLACE FUNCTION {schema}.save_truncated_rows(outbox text, truncated regclass)
+RETURNS void LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    passed_seq bigint;
+    oldest_xid pg_catalog.xid8;
+    part       pg_catalog.regclass;
+BEGIN
+    PERFORM {schema}.check_row_security(outbox, session_user);
+    -- The snapshot of a tick from a dump says nothing about this cluster's rows.
+    EXECUTE format('SELECT CASE WHEN t.xmin = t.own::xid THEN t.seq_hi END AS seq,'
+        ' pg_snapshot_xmin(t.snap) AS xid FROM %I.%I AS t ORDER BY t.stamp LIMIT 1',
+        {schema_text}, outbox || '_tick') INTO passed_seq, oldest_xid;
+    -- A partition that was detached keeps its trigger, but is no longer listed.
+    FOR part IN SELECT t.part FROM {schema}.list_keep_triggers(outbox) AS t
+        WHERE t.job = 'truncate' AND (t.part = truncated
+            OR NOT t.is_enabled AND t.part IN (SELECT {schema}.list_parts(truncated)))
+    LOOP
+        EXECUTE format('SELECT count(%1$I.%2$I(o.*, o.xmin)) FROM ONLY %3$s AS o'
+            ' WHERE (o.%4$I <= $1 AND NOT %1$I.may_be_newer_version(o.xmin, $2)) IS NOT TRUE',
+            {schema_text}, outbox || '_save', part, ({schema}.find_number_columns(outbox)).seq)
+            USING passed_seq, oldest_xid;
+    END LOOP;
+END
+$body$;
+
+-- Undoes what TRUNCATE … RESTART IDENTITY does to postrider_seq, whose new values would repeat
+-- those of the kept rows. Call it before the TRUNCATE and after it. The application's own sequences
+-- restart as it has asked.
+CREATE OR REPLACE FUNCTION {schema}.preserve_numbers(source regclass, is_after boolean)
+RETURNS void LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    numbers pg_catalog.regclass := {schema}.sequence_of(source, 'postrider_seq');
+    setting pg_catalog.text := 'postrider.number_' || source::oid;
+    present bigint := coalesce(pg_sequence_last_value(numbers), 0);
+BEGIN
+    IF NOT is_after THEN
+        PERFORM set_config(setting, present::text, true);
+    ELSIF nullif(current_setting(setting, true), '')::bigint > present THEN
+        PERFORM setval(numbers, current_setting(setting)::bigint);
+    END IF;
+END
+$body$;
