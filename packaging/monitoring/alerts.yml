@@ -195,7 +195,7 @@ groups:
             The log that a replication slot keeps has reached three quarters of PostgreSQL's `max_slot_wal_keep_size`.
             At that limit, PostgreSQL gives up the slot, and
             [undelivered events are lost](docs/stores/postgres-slots.md#recover-from-a-lost-slot) with
-            `postgres-changes` or the source's setting `messages`. An adopted outbox table can lose events too. Find the
+            `postgres-changes` or the source's setting `messages`. Find the
             slowest sink in `postrider status`, and get it working. To gain time, raise the limit if the disk has room.
       - alert: PostriderWritesBlocked
         expr: max by (job, route) (postrider_tables_blocked) > 0

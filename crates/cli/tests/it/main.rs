@@ -8,6 +8,8 @@
 
 #[cfg(all(unix, feature = "webhook"))]
 mod admin;
+#[cfg(all(unix, feature = "postgres", feature = "webhook"))]
+mod adopted_schedules;
 #[cfg(all(unix, feature = "postgres"))]
 mod aged;
 #[cfg(all(unix, feature = "default"))]

@@ -135,6 +135,8 @@ struct Fixture {
     is_writing: Arc<AtomicBool>,
     /// Slows the writers down. On a busy machine, the relays would otherwise never catch up.
     is_behind: Arc<AtomicBool>,
+    /// Makes the writers of an adopted table delete their rows at once.
+    is_deleting: Arc<AtomicBool>,
 }
 
 impl Drop for Fixture {
@@ -194,6 +196,7 @@ impl Fixture {
         let appended = Arc::clone(&self.appended);
         let is_writing = Arc::clone(&self.is_writing);
         let is_behind = Arc::clone(&self.is_behind);
+        let is_deleting = Arc::clone(&self.is_deleting);
         let url = self.url();
         let table = self.table;
         std::thread::spawn(move || {
@@ -206,6 +209,12 @@ impl Fixture {
                 let slot = format!("2026-01-01 {}:{writer}Z", number % KEYS_OF_A_WRITER);
                 let given = runtime.block_on(connection.append(table, &key, &slot, &body));
                 appended.lock().expect("not poisoned").insert(body, given);
+                if let Writer::Postgres(client) = &connection
+                    && is_deleting.load(Ordering::Relaxed)
+                {
+                    let delete = format!("DELETE FROM invoice WHERE slot = '{slot}'");
+                    runtime.block_on(client.batch_execute(&delete)).expect("deleted");
+                }
                 let factor = if is_behind.load(Ordering::Relaxed) { 50 } else { 1 };
                 std::thread::sleep(APPEND_EVERY * factor);
             }
@@ -431,6 +440,7 @@ fn upgrade_and_downgrade(kind: &str, store: Store, table: Table) {
         appended: AppendedEvents::default(),
         is_writing: Arc::new(AtomicBool::new(true)),
         is_behind: Arc::default(),
+        is_deleting: Arc::default(),
     };
     let current = Build(env!("CARGO_BIN_EXE_postrider").into());
     let old = std::env::var_os("POSTRIDER_OLD_BINARY").map(Build);
@@ -443,6 +453,7 @@ fn upgrade_and_downgrade(kind: &str, store: Store, table: Table) {
     let writers: Vec<_> = (0..WRITERS).map(|writer| fixture.start_writer(writer)).collect();
     fixture.await_flow("the old relays deliver", holders);
     fixture.run(&current, &["init"]);
+    fixture.is_deleting.store(table != Table::Own, Ordering::Relaxed);
     fixture.await_flow("the old relays deliver from the new tables", holders);
     if !is_log {
         fixture.run(&current, &["partitions", "raise", "16", "--yes"]);

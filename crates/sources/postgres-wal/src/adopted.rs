@@ -121,7 +121,8 @@ pub(crate) async fn check_event_ids(store: &Database) -> Result<()> {
 
 impl AdoptedTable {
     /// Returns whether rows stay until every consumer has received them, which holds if Postrider
-    /// deletes them. Otherwise the application may delete them at once, and only the log has them.
+    /// deletes them. Otherwise the application may delete them at once. Only the log has those that
+    /// it has deleted while a trigger was missing, so the slot is not given up for the table.
     pub(crate) fn keeps_rows(&self) -> bool {
         let mapping_json = serde_json::from_str::<serde_json::Value>(&self.mapping_json);
         mapping_json.is_ok_and(|mapping| mapping["delete"] == serde_json::Value::Bool(true))

@@ -34,9 +34,9 @@
 //!    checkpoint at the catch-up's end removes it. After a crash, a reader that finds a partial
 //!    catch-up reads the table again before it streams.
 //!
-//! Step 2 does not hold for an adopted table whose rows the application deletes, nor for logical
-//! decoding messages. A lost slot can lose such events. An adopted table without `xid` and `seq`
-//! can't tell which rows are delivered, so a catch-up repeats all of its rows.
+//! For an adopted table, step 2 relies on the triggers that keep its deleted rows. It does not hold
+//! for logical decoding messages, which a lost slot can lose. An adopted table without `xid` can't
+//! tell which rows are delivered, so a catch-up repeats all of its rows.
 //!
 //! # States of a reader (`reader.rs`)
 //!

@@ -3,6 +3,7 @@
 //! Invariant: each figure has a fresh database on one server, which this process starts and ends.
 
 mod adapter;
+mod adopted;
 mod batch;
 mod client;
 mod drain;

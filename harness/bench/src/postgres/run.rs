@@ -3,7 +3,7 @@
 use anyhow::Result;
 
 use super::server::{BenchServer, WalLevel};
-use super::{Args, BenchSettings, drain, held, idle, instructions, prune, writer};
+use super::{Args, BenchSettings, adopted, drain, held, idle, instructions, prune, writer};
 use crate::figure::Report;
 use crate::fixtures::build_runtime;
 
@@ -33,6 +33,9 @@ pub(crate) fn run(report: &mut Report, args: &Args, runs: usize, smoke: bool) ->
         }
         if report.begin_if_selected("prune") {
             prune::measure(report, &measured, &setting).await?;
+        }
+        if report.begin_if_selected("adopted") {
+            adopted::measure(report, &measured, &setting).await?;
         }
         Ok(())
     })

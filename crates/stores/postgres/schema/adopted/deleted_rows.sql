@@ -66,7 +66,7 @@ BEGIN
     -- A partition that was detached keeps its trigger, but is no longer listed.
     FOR part IN SELECT t.part FROM {schema}.list_keep_triggers(outbox) AS t
         WHERE t.job = 'truncate' AND (t.part = truncated
-            OR NOT t.is_enabled AND t.part IN (SELECT {schema}.list_parts(truncated)))
+            OR NOT t.is_enabled AND t.part IN (SELECT {schema}.list_adopted_parts(truncated)))
     LOOP
         EXECUTE format('SELECT count(%1$I.%2$I(o.*, o.xmin)) FROM ONLY %3$s AS o'
             ' WHERE (o.%4$I <= $1 AND NOT %1$I.may_be_newer_version(o.xmin, $2)) IS NOT TRUE',
@@ -79,7 +79,7 @@ $body$;
 -- Undoes what TRUNCATE … RESTART IDENTITY does to postrider_seq, whose new values would repeat
 -- those of the kept rows. Call it before the TRUNCATE and after it. The application's own sequences
 -- restart as it has asked.
-CREATE OR REPLACE FUNCTION {schema}.preserve_numbers(source regclass, is_after boolean)
+CREATE OR REPLACE FUNCTION {schema}.preserve_row_numbers(source regclass, is_after boolean)
 RETURNS void LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     numbers pg_catalog.regclass := {schema}.sequence_of(source, 'postrider_seq');

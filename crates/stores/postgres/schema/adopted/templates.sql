@@ -138,7 +138,7 @@ BEGIN
     THEN
         PERFORM {schema}.run_template('kept_table', adoption);
     END IF;
-    PERFORM {schema}.build_views(adoption);
+    PERFORM {schema}.build_adopted_views(adoption);
     IF NOT EXISTS (SELECT FROM pg_class AS c WHERE pg_get_userbyid(c.relowner) = adopter
         AND c.oid = to_regclass(format('%I.%I', {schema_text}, adoption.outbox || '_tick_lock')))
     THEN

@@ -2,7 +2,7 @@
 -- Without them the table is read as usual, but a row that is deleted before its delivery is lost.
 
 -- Lists a table with all its partitions and child tables.
-CREATE OR REPLACE FUNCTION {schema}.list_parts(source regclass) RETURNS SETOF regclass
+CREATE OR REPLACE FUNCTION {schema}.list_adopted_parts(source regclass) RETURNS SETOF regclass
 LANGUAGE plpgsql STABLE ROWS 1 SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
     RETURN QUERY WITH RECURSIVE tree (part) AS (
@@ -28,7 +28,7 @@ DECLARE
 BEGIN
     RETURN QUERY SELECT p.part, w.job, coalesce(t.tgname, (prefix || '_' || w.job)::name),
         format(w.clause, p.part), t.tgenabled, coalesce(t.tgenabled IN ('A', 'O'), false)
-    FROM {schema}.list_parts(source) AS p (part)
+    FROM {schema}.list_adopted_parts(source) AS p (part)
     -- The numbers are the values of pg_trigger.tgtype.
     CROSS JOIN (VALUES ('delete', 9, 'AFTER DELETE ON %s FOR EACH ROW'),
         ('truncate', 34, 'BEFORE TRUNCATE ON %s'), ('numbers', 32, 'AFTER TRUNCATE ON %s'))

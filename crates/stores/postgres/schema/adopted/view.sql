@@ -10,7 +10,7 @@
 --   simpler, but the planner would then sort the whole backlog for each batch.
 
 -- Returns whether an outbox's view depends on the object with this `oid`.
-CREATE OR REPLACE FUNCTION {schema}.has_dependency(view regclass, class regclass, object oid)
+CREATE OR REPLACE FUNCTION {schema}.has_view_dependency(view regclass, class regclass, object oid)
 RETURNS boolean LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
     RETURN EXISTS (SELECT FROM pg_rewrite AS r
@@ -22,7 +22,7 @@ $body$;
 -- Returns whether the view of an adopted table includes the table's deleted rows.
 CREATE OR REPLACE FUNCTION {schema}.reads_kept_rows(outbox text) RETURNS boolean
 LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
-    SELECT {schema}.has_dependency(to_regclass(format('%I.%I', {schema_text}::text, outbox)),
+    SELECT {schema}.has_view_dependency(to_regclass(format('%I.%I', {schema_text}::text, outbox)),
         'pg_class', to_regclass(format('%I.%I', {schema_text}::text, outbox || '_kept')))
 $body$;
 
@@ -60,12 +60,13 @@ $body$;
 
 -- Returns the query of an outbox's view. A row can be in both tables, as after a reload of the
 -- table or a move to another partition, and can be kept twice. The view shows it once.
-CREATE OR REPLACE FUNCTION {schema}.format_view(a {schema}.adopted) RETURNS text
+CREATE OR REPLACE FUNCTION {schema}.format_adopted_view(a {schema}.adopted) RETURNS text
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     adoption  ALIAS FOR $1;
     relations pg_catalog.record := {schema}.find_adopted(adoption.outbox);
     kept      pg_catalog.text := format('%I.%I', {schema_text}, adoption.outbox || '_kept');
+    to_event  pg_catalog.text := format('%I.%I', {schema_text}, adoption.outbox || '_row');
     -- Finds a kept row `t` that is the same row as `r`. OFFSET 0 keeps each search an index lookup.
     twin      pg_catalog.text := format('EXISTS (SELECT FROM %s AS t WHERE t.seq = u.seq'
         ' AND (NOT u.is_kept OR t.ctid < u.ctid)', kept);
@@ -77,28 +78,36 @@ DECLARE
             ' IS NOT DISTINCT FROM (r.created_at, r.key, r.payload)'
             ' AND (t.id_number IS NOT NULL OR t.id IS NOT DISTINCT FROM r.id) OFFSET 0)'
             ' ELSE true END', twin) END;
+    -- Each finds the event `r` for the row `u`: in the table, among the kept events, or by mapping
+    -- a kept row now.
+    searches  pg_catalog.text[] := ARRAY[
+        format('r.* FROM %s AS o, %s(o.*) AS r WHERE NOT u.is_kept AND o.tableoid = u.tableoid'
+            ' AND o.ctid = u.ctid', relations.source, to_event),
+        format('r.created_at, coalesce(%I.%I(r.id_number), r.id) AS id, r.key, r.topic, r.type,'
+            ' r.content_type, r.headers, r.payload FROM %s AS r WHERE u.is_kept'
+            ' AND r.ctid = u.ctid AND r.unmapped IS NULL', {schema_text},
+            adoption.outbox || '_uuid', kept),
+        format('r.* FROM %s AS k, %s(%I.restore_unmapped_row(NULL::%s, k.unmapped)) AS r'
+            ' WHERE u.is_kept AND k.ctid = u.ctid AND k.unmapped IS NOT NULL', kept, to_event,
+            {schema_text}, relations.source)];
 BEGIN
-    RETURN format('SELECT u.xid, u.seq, %1$s FROM %2$I.%3$I AS u CROSS JOIN LATERAL ('
-        'SELECT r.created_at, r.id, %4$s FROM %5$s AS o, %2$I.%6$I(o.*) AS r'
-        ' WHERE NOT u.is_kept AND o.tableoid = u.tableoid AND o.ctid = u.ctid AND %7$s'
-        ' UNION ALL SELECT r.created_at, coalesce(%2$I.%8$I(r.id_number), r.id), %4$s'
-        ' FROM %9$s AS r WHERE u.is_kept AND r.ctid = u.ctid AND r.unmapped IS NULL AND %7$s'
-        ' UNION ALL SELECT r.created_at, r.id, %4$s FROM %9$s AS k,'
-        ' %2$I.%6$I(%2$I.restore_unmapped_row(NULL::%5$s, k.unmapped)) AS r'
-        ' WHERE u.is_kept AND k.ctid = u.ctid AND k.unmapped IS NOT NULL AND %7$s OFFSET 0) AS e',
-        (SELECT string_agg(format('e.%I', c.attname) || CASE c.attcollation WHEN 0 THEN ''
-                ELSE format(' COLLATE %s AS %I', c.attcollation::regcollation, c.attname) END,
-                ', ' ORDER BY c.attnum)
+    -- In a union of the three searches, the server would also compute the columns that a query does
+    -- not use, such as a large payload.
+    RETURN format('SELECT u.xid, u.seq, %s FROM %I.%I AS u %s'
+        ' WHERE coalesce(e1.is_found, e2.is_found, e3.is_found)',
+        (SELECT string_agg(format('coalesce(e1.%1$I, e2.%1$I, e3.%1$I)%2$s AS %1$I', c.attname,
+                ' COLLATE ' || nullif(c.attcollation, 0)::regcollation), ', ' ORDER BY c.attnum)
             FROM pg_attribute AS c WHERE c.attrelid = relations.view AND c.attnum > 2),
         {schema_text}, adoption.outbox || '_rows',
-        'r.key, r.topic, r.type, r.content_type, r.headers, r.payload', relations.source,
-        adoption.outbox || '_row', is_first, adoption.outbox || '_uuid', kept);
+        (SELECT string_agg(format('LEFT JOIN LATERAL (SELECT true AS is_found, %s AND %s OFFSET 0)'
+                ' AS e%s ON true', s.search, is_first, s.n), ' ' ORDER BY s.n)
+            FROM unnest(searches) WITH ORDINALITY AS s (search, n)));
 END
 $body$;
 
 -- Gives an adopted table its generated functions and both views. The outbox's view stays as it is
 -- if it was dropped, was rewritten by hand, or has passed to another role.
-CREATE OR REPLACE FUNCTION {schema}.build_views(a {schema}.adopted) RETURNS void
+CREATE OR REPLACE FUNCTION {schema}.build_adopted_views(a {schema}.adopted) RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp SET check_function_bodies = off
 AS $body$
 DECLARE
@@ -123,7 +132,7 @@ BEGIN
     is_ours := (SELECT pg_has_role(c.relowner, 'USAGE') FROM pg_class AS c
         WHERE c.oid = relations.view);
     IF is_ours THEN
-        is_ours := {schema}.extract_row_function(outbox) OR {schema}.has_dependency(relations.view,
+        is_ours := {schema}.extract_row_function(outbox) OR {schema}.has_view_dependency(relations.view,
             'pg_proc', to_regprocedure(format('%I.%I(anyelement)', {schema_text}, generated[1])));
     END IF;
     PERFORM {schema}.write_number_functions(outbox);
@@ -138,7 +147,7 @@ BEGIN
     END IF;
     IF is_ours THEN
         EXECUTE format('CREATE OR REPLACE VIEW %s AS %s', relations.view,
-            {schema}.format_view(adoption));
+            {schema}.format_adopted_view(adoption));
     END IF;
     PERFORM {schema}.note_routines(old_routines);
     -- Whoever may read the view must be able to call its functions.
@@ -147,6 +156,7 @@ BEGIN
         WHERE c.oid = relations.view AND g.privilege_type = 'SELECT' AND g.grantee <> 0
             AND p.pronamespace = c.relnamespace AND pg_has_role(p.proowner, 'USAGE')
             AND p.proname = ANY (generated || ARRAY['guard_column', 'restore_unmapped_row']::name[])
+            AND p.proname <> outbox || '_row_id'
     LOOP
         EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO %s', other.routine, other.role);
     END LOOP;

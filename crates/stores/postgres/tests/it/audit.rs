@@ -19,7 +19,8 @@ const TICK: &str = "SELECT postrider.tick('ob', 0)";
 const READ: &str = "SELECT count(id) FROM postrider.ob_read(0, 0, 1000, 1000000)";
 const PROBLEM: &str = "SELECT coalesce(postrider.ob_problem(), '')";
 const UNACCOUNTED: &str = "SELECT postrider.ob_unaccounted()";
-const RELEASE: &str = "SELECT postrider.release_table('ob')";
+/// No relay runs in these tests, so the kept rows are given up.
+const RELEASE: &str = "DELETE FROM postrider.ob_kept; SELECT postrider.release_table('ob')";
 /// The rows differ only in their numbers, which is the hardest case.
 const TABLE: &str = "DROP TABLE IF EXISTS ob, old; CREATE TABLE ob (id serial PRIMARY KEY,
     key text, topic text DEFAULT 't', type text DEFAULT 'T', payload text DEFAULT '', note int)";
@@ -53,7 +54,9 @@ async fn numbers_that_are_drawn_again_stop_the_feed_until_it_is_mended(version: 
         let adopt = adopt(add_columns);
         run(&client, &[TABLE, &insert(13), &adopt, TICK]).await;
         for (rows, behind_the_head) in [(40, 13), (100, 40)] {
-            run(&client, &["TRUNCATE ob RESTART IDENTITY", &insert(rows)]).await;
+            // Without the triggers, the added sequence restarts too, and no row is kept.
+            let truncate = "ALTER TABLE ob DISABLE TRIGGER USER; TRUNCATE ob RESTART IDENTITY";
+            run(&client, &[truncate, &insert(rows)]).await;
             let remedy = expect_alarm(&client, "PR006", "was reset").await;
             let unaccounted: i64 = query_value(&client, UNACCOUNTED).await;
             assert!((behind_the_head..=rows.into()).contains(&unaccounted), "{unaccounted}");
@@ -117,7 +120,7 @@ async fn a_swapped_table_stops_the_feed_and_loses_nothing(version: Version) {
         run(&client, &[copy, "DELETE FROM old WHERE id = 1"]).await;
         assert!(expect_error(&client, &remedy).await.1.contains("the feed would skip"));
         run(&client, &["DELETE FROM ob WHERE id = 1", &remedy, TICK]).await;
-        assert_eq!(query_value::<i64>(&client, READ).await, 8);
+        assert_eq!(query_value::<i64>(&client, READ).await, 9, "the deleted row was kept");
         run(&client, &[RELEASE]).await;
     }
 }

@@ -249,7 +249,9 @@ async fn a_table_whose_numbers_start_again_gets_new_event_ids() {
         let adopt = format!("SELECT postrider.adopt_table('box', '{mapping}', {add_columns})");
         run_cleanly(&url, &format!("{TABLE}; {insert}; {adopt}; SELECT postrider.box_tick(0)"));
         let old_id = read_id();
-        run_cleanly(&url, &format!("TRUNCATE box RESTART IDENTITY; {insert}"));
+        // The first row counts as delivered.
+        let truncate = "TRUNCATE box RESTART IDENTITY; DELETE FROM postrider.box_kept";
+        run_cleanly(&url, &format!("{truncate}; {insert}"));
         assert_eq!(read_all(&init(&url, "box").await).await, ["new"]);
         assert_ne!(read_id(), old_id);
         run_cleanly(&url, "SELECT postrider.release_table('box'); DROP TABLE box");

@@ -82,8 +82,9 @@ async fn a_sequence_that_is_set_back_stops_the_feed_until_init() {
         assert!(error.contains("would repeat earlier event ids; run `postrider init`"), "{error}");
         init(&url, "box").await;
         let found = read_ids(&url).await.expect("repaired");
-        assert_eq!(found.len(), count as usize);
-        assert_distinct(&[&delivered, &found]);
+        assert_eq!(found.len(), delivered.len() + count as usize, "the deleted rows are kept");
+        assert_distinct(&[&delivered, &found[delivered.len()..]]);
+        assert_distinct(&[&found]);
     }
 }
 

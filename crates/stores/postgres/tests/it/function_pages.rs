@@ -30,8 +30,8 @@ const SECTIONS: &[(&str, &str)] = &[
     ),
     (
         "Adopt an outbox table",
-        "adopt_table release_table adopted_warnings list_adopted_problems find_mapped_columns \
-         publish_all_columns renew_event_ids",
+        "adopt_table release_table keep_deleted_rows adopted_warnings list_adopted_problems \
+         find_mapped_columns publish_all_columns renew_event_ids",
     ),
     (
         "Allocate ULIDs",

@@ -140,7 +140,9 @@ async fn other_changes_repeat_nothing() {
         skewed.run("UPDATE {table} SET type = 'U', key = key");
         skewed.run(&format!("DELETE FROM {{table}} WHERE key = '{OTHER}'"));
         skewed.restart().await;
-        assert_eq!(skewed.deliver(0).await, [OLD]);
+        // An adopted table keeps the deleted row.
+        let expected = if add_columns.is_some() { &[OLD, OTHER][..] } else { &[OLD] };
+        assert_eq!(skewed.deliver(0).await, expected);
         skewed.run(&format!("UPDATE {{table}} SET key = '{NEW}'"));
         skewed.restart().await;
         let whole = skewed.fixture.store.whole().expect("it has one");

@@ -55,8 +55,9 @@ async fn default_privileges_allow_only_reading_in_a_new_outbox(version: Version)
         .replace("AND a.grantee", "AND a.privilege_type <> 'SELECT' AND a.grantee");
     let mut open = query_column(&owner, &beyond_reading).await;
     // The application's own table, and the sequence of its added column. Whoever may read an
-    // adopted table's view also gets the function that the view calls.
-    open.retain(|name| !name.starts_with("box") && name != "guard_column");
+    // adopted table's view also gets the functions that the view calls.
+    let of_the_view = ["guard_column", "restore_unmapped_row"];
+    open.retain(|name| !name.starts_with("box") && !of_the_view.contains(&name.as_str()));
     assert_eq!(open, [""; 0]);
     let found = store.missing_bounds().await.expect("look");
     assert!(found.iter().any(|text| text.contains(&anon.name)), "{found:?}");

@@ -124,11 +124,14 @@ async fn every_routine_pins_its_path() {
         SELECT postrider.adopt_table('t', add_columns => false)";
     client.batch_execute(adopt).await.expect("adopt");
     // An SQL-standard body was resolved when it was created.
-    let unpinned = "SELECT string_agg(proname, ', ') FROM pg_proc
+    let unpinned = "SELECT string_agg(proname, ', ' ORDER BY proname) FROM pg_proc
         WHERE pronamespace = 'postrider'::regnamespace AND prosqlbody IS NULL
             AND 'search_path=pg_catalog, pg_temp' <> ALL (coalesce(proconfig, '{}'))";
-    assert_eq!(query_value::<String>(&client, unpinned).await, "t_row");
-    // That one must be inlined, so it names the schema of each function instead.
+    assert_eq!(
+        query_value::<String>(&client, unpinned).await,
+        "t_row, t_row_id, t_row_seq, t_row_xid"
+    );
+    // Those must be inlined, so they name the schema of each function instead.
     let shadow = r#"CREATE FUNCTION json_build_object(text, text) RETURNS json RETURN '{}'::json;
         CREATE FUNCTION payload(record) RETURNS text LANGUAGE plpgsql AS 'BEGIN RETURN $1; END';
         SELECT postrider.adopt_table('t', '{"headers": {"columns": {"a": {"value": "b"}}}}', add_columns => false);

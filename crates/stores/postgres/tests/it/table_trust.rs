@@ -218,7 +218,8 @@ async fn row_security_stops_the_feed_and_loses_nothing(version: Version) {
             fixture.assert_refused("", call, hidden).await;
         }
         let moved = "ALTER VIEW postrider.box OWNER TO mallory;
-            GRANT SELECT ON postrider.box, app.box TO keeper, mallory";
+            GRANT SELECT ON postrider.box, postrider.box_rows, postrider.box_kept, app.box
+                TO keeper, mallory";
         fixture.assert_refused(moved, read, "new owner").await;
         let mut follower = Follower::new(fixture.open("relay", "box").await);
         let error = follower.read_entries().await.expect_err("refused");

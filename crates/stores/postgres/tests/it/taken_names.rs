@@ -41,12 +41,18 @@ fn list(database: &Database, sql: &str) -> BTreeSet<String> {
     database.psql(sql).expect("listed").lines().map(str::to_owned).collect()
 }
 
-/// Returns the functions and the tables that an upgrade from version 19 adds.
+/// Returns the functions and the tables that versions 20 to 23 have added, and the table of named
+/// records. Any later name stops the upgrade if it is taken.
 async fn list_added() -> [BTreeSet<String>; 2] {
     let database = restore_version_19().await;
     let before = [FUNCTIONS, TABLES].map(|sql| list(&database, sql));
     init(&database.url(), "outbox").await;
-    [&list(&database, FUNCTIONS) - &before[0], &list(&database, TABLES) - &before[1]]
+    let added = [&list(&database, FUNCTIONS) - &before[0], &list(&database, TABLES) - &before[1]];
+    let released = create_database(Version::V15).await;
+    released.psql(&dumps::read_postgres("bf56379")).expect("restored");
+    let mut names = &list(&released, FUNCTIONS) | &list(&released, TABLES);
+    names.insert("relay_record".to_owned());
+    added.map(|added| &added & &names)
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -69,7 +69,7 @@ BEGIN
         RETURN NULL;
     END IF;
     BEGIN
-        PERFORM {schema}.preserve_numbers(TG_RELID, TG_WHEN = 'AFTER');
+        PERFORM {schema}.preserve_row_numbers(TG_RELID, TG_WHEN = 'AFTER');
         IF TG_WHEN = 'BEFORE' THEN
             PERFORM {schema}.save_truncated_rows({outbox_text}, TG_RELID);
         END IF;

@@ -21,7 +21,7 @@ BEGIN
         ' WHERE b.seq = o.seq - 1 AND b.xmin = o.xmin AND b.xid <> o.xid UNION ALL'
         ' SELECT FROM %1$s AS b WHERE b.seq = o.seq + 1 AND b.xmin = o.xmin'
         ' AND b.xid <> o.xid) ORDER BY o.xid, o.seq LIMIT $2',
-        {schema}.find_rows(outbox), {schema_text})
+        {schema}.find_outbox_rows(outbox), {schema_text})
         USING {schema}.widen_xid(since), most;
 END
 $body$;
@@ -42,7 +42,7 @@ BEGIN
         ' EXISTS (SELECT FROM (SELECT o.xmin AS version, o.xid FROM %1$s AS o'
         ' WHERE o.seq >= $1 ORDER BY o.seq LIMIT 10000) AS o'
         ' WHERE o.xid <= $2 OR %2$I.widen_xid(o.version) < o.xid)',
-        {schema}.find_rows(outbox), {schema_text})
+        {schema}.find_outbox_rows(outbox), {schema_text})
         INTO max_seq, has_overlap USING first_new_seq, {schema}.widen_xid(since);
     RETURN greatest(max_seq, head) > coalesce(pg_sequence_last_value(numbering.sequence), 0)
         OR has_overlap OR coalesce(first_new_seq <= head, false);

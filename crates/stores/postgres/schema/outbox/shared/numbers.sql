@@ -38,7 +38,7 @@ $body$;
 
 -- Returns the relation that has the columns xid, seq, tableoid, ctid and xmin for every row of an
 -- outbox. For an adopted table, that is a view that includes its deleted rows.
-CREATE OR REPLACE FUNCTION {schema}.find_rows(outbox text) RETURNS regclass
+CREATE OR REPLACE FUNCTION {schema}.find_outbox_rows(outbox text) RETURNS regclass
 LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
     SELECT format('%I.%I', {schema_text}::text,
         CASE ({schema}.find_numbering(outbox)).xid WHEN 'xid' THEN outbox
@@ -55,7 +55,7 @@ DECLARE
     current_system bigint := {schema}.read_system_id();
 BEGIN
     EXECUTE format('SELECT EXISTS (SELECT FROM %s AS o WHERE o.seq = $1'
-        ' AND %I.is_newer_version(o.xmin, $2))', {schema}.find_rows(outbox), {schema_text})
+        ' AND %I.is_newer_version(o.xmin, $2))', {schema}.find_outbox_rows(outbox), {schema_text})
         INTO is_later USING seq, own;
     IF is_later AND -1 IN (system, current_system) THEN
         -- The system identifier is unavailable (-1). Check instead that the tick was not restored
@@ -81,7 +81,7 @@ BEGIN
     EXECUTE format('SELECT count(*) FROM ((SELECT %2$I.is_newer_version(o.xmin, $3) FROM %1$s AS o'
         ' WHERE o.seq <= least($1, $2) ORDER BY o.seq DESC LIMIT $4) UNION ALL (SELECT true'
         ' FROM %1$s AS o WHERE o.seq > greatest($1, $2) LIMIT $4)) AS r (counts) WHERE r.counts',
-        {schema}.find_rows(outbox), {schema_text}) INTO total USING head, drawn, own, 100000;
+        {schema}.find_outbox_rows(outbox), {schema_text}) INTO total USING head, drawn, own, 100000;
     RETURN total;
 END
 $body$;
@@ -140,7 +140,7 @@ BEGIN
     EXECUTE format('SELECT snap, floor, own, seq_hi, xmin FROM %I.%I ORDER BY stamp DESC LIMIT 1',
         {schema_text}, outbox || '_tick')
         INTO STRICT tick_snapshot, tick_floor, tick_xid, tick_seq_hi, tick_xmin;
-    all_rows := {schema}.find_rows(outbox);
+    all_rows := {schema}.find_outbox_rows(outbox);
     -- Advance the sequence past all used values. Ignore values from 2^62 up, so that one forged row
     -- with a huge value cannot exhaust the sequence.
     EXECUTE format('SELECT setval($1, greatest(max(o.seq), pg_sequence_last_value($1), $2, 1))'

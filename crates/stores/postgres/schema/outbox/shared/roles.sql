@@ -72,8 +72,8 @@ LANGUAGE sql IMMUTABLE SET search_path = pg_catalog, pg_temp AS $body$
             'table_feed_warnings', 'heirs_without_feed', 'is_trusted_role', 'list_reachable',
             'find_untrusted_object', 'check_table_trust', 'find_adopted', 'list_hooks',
             'find_delete_obstacle', 'find_write_obstacle', 'list_adopted_problems', 'guard_column',
-            'restore_unmapped_row', 'find_keep_problem', 'list_keep_triggers', 'list_parts',
-            'reads_kept_rows', 'has_dependency']
+            'restore_unmapped_row', 'find_keep_problem', 'list_keep_triggers', 'list_adopted_parts',
+            'reads_kept_rows', 'has_view_dependency']
         WHEN 'relay' THEN ARRAY['log_table', 'log_numbers', 'find_mapped_columns',
             'check_event_ids', 'remove_expired_documents', 'finish_upgrade', 'find_work',
             'needs_tick', 'can_prune', 'has_expired_documents', 'find_own_relation',

@@ -1,5 +1,5 @@
--- Describes the schema postrider. It leaves out the bodies of saved_setup and NAME_row, which are
--- generated from the setup of one database.
+-- Describes the schema postrider. It leaves out the bodies of saved_setup, NAME_row and the like,
+-- which are generated from the setup of one database.
 SET search_path = pg_catalog;
 WITH relation AS (
     SELECT * FROM pg_class WHERE relnamespace = 'postrider'::regnamespace
@@ -32,7 +32,8 @@ WHERE NOT tgisinternal
 UNION ALL
 SELECT concat_ws(' ', 'routine', proname, pg_get_function_arguments(oid), proowner::regrole,
     pg_get_function_result(oid), prosecdef, provolatile, proisstrict, proparallel,
-    CASE WHEN proname <> 'saved_setup' AND oid::regprocedure::text NOT LIKE '%row(anyelement)'
+    CASE WHEN proname <> 'saved_setup'
+            AND oid::regprocedure::text !~ '(row(_xid|_seq|_id)?\(anyelement|_uuid\(bigint)\)'
         THEN md5(concat(prosrc, pg_get_function_sqlbody(oid))) END) FROM routine
 UNION ALL
 SELECT concat_ws(' ', CASE WHEN setting !~ '^(search_path|row_sec|jit|plan|enable|lock)'
