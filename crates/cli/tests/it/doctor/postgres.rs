@@ -257,6 +257,8 @@ fn causes_in_an_adopted_table_are_named() {
     assert_eq!(fixture.installation.expect_healthy().get("adopted.limits", "result"), "note");
     let hide = "ALTER TABLE events ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY";
     fixture.assert_remedy_works(hide, "adopted.row-security", "ALTER ROLE", ", or");
+    let disable = "ALTER TABLE events DISABLE TRIGGER USER";
+    fixture.assert_remedy_works(disable, "adopted.triggers", "SELECT", "");
     let column = "ALTER TABLE events ALTER postrider_xid";
     fixture.undo(
         &format!("{column} DROP NOT NULL"),

@@ -146,7 +146,7 @@ async fn other_changes_repeat_nothing() {
         skewed.run(&format!("UPDATE {{table}} SET key = '{NEW}'"));
         skewed.restart().await;
         let whole = skewed.fixture.store.whole().expect("it has one");
-        assert_eq!(skewed.fixture.read_records(&whole).await.len(), 2);
+        assert_eq!(skewed.fixture.read_records(&whole).await.len(), expected.len() + 1);
         assert_eq!(skewed.run("SELECT count(*) FROM postrider.rewind"), "0");
     }
 }
