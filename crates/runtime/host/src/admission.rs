@@ -123,15 +123,15 @@ impl Comparison<'_> {
 
     /// Describes a sink that takes over the destination of another, but not its checkpoints.
     pub(crate) async fn find_rename(&self, opened: &OpenSource) -> Result<Option<Notice>> {
-        let mut pairs: Vec<(&SinkRecord, &ConsumerName)> = Vec::new();
-        for BoundSink { id, mark } in self.sinks {
+        let mut pairs: Vec<(&SinkRecord, &BoundSink)> = Vec::new();
+        for new @ BoundSink { id, mark } in self.sinks {
             let is_here = |it: &SinkMark| it.destination == mark.destination;
             let is_new_here =
                 mark.destination.is_some() && !self.find_recorded(id).is_some_and(is_here);
             let leaving = self.list_group().filter(|(other, recorded)| {
                 is_new_here && is_here(recorded) && !self.find_own(&other.id).is_some_and(is_here)
             });
-            pairs.extend(leaving.map(|(other, _)| (other, &mark.name)));
+            pairs.extend(leaving.map(|(other, _)| (other, new)));
         }
         if pairs.is_empty() {
             return Ok(None);
@@ -140,15 +140,26 @@ impl Comparison<'_> {
         let has_run = |id: &ConsumerName| {
             rows.iter().any(|row| opened.store.names.to_id(&row.consumer) == *id)
         };
-        Ok(pairs.into_iter().find(|(old, _)| has_run(&old.id)).map(|(old, new)| {
-            let problem = format!(
-                "sink {new} has the destination of sink {} but not its checkpoints, so it would \
-                 send events again or leave some out",
-                old.name
+        let Some((old, new)) = pairs.into_iter().find(|(old, _)| has_run(&old.id)) else {
+            return Ok(None);
+        };
+        let problem = format!(
+            "sink {} has the destination of sink {} but not its checkpoints, so it would send \
+             events again or leave some out",
+            new.mark.name, old.name
+        );
+        let mut remedy = describe_rename_remedy(opened, self.config, &old.name, &new.mark.name);
+        // While the database knows the new name, a rename is refused, and nothing starts anew.
+        let recorded = self.setups.wanted.find(&new.id).map(|record| &record.name);
+        if let Some(name) = recorded.or(has_run(&new.id).then_some(&new.mark.name)) {
+            let (name, selection) = (quote_word(name.as_str()), self.config.format_selection());
+            remedy = format!(
+                "if sink {name} shall continue from its own checkpoints, run postrider config \
+                 apply{selection}; otherwise stop any relay that has it, and delete them and its \
+                 dead letters with postrider consumers remove {name}{selection}; then, {remedy}"
             );
-            let remedy = describe_rename_remedy(opened, self.config, &old.name, new);
-            codes::SINK_RENAMED.notice(problem).with_remedy(remedy)
-        }))
+        }
+        Ok(Some(codes::SINK_RENAMED.notice(problem).with_remedy(remedy)))
     }
 }
 
@@ -164,11 +175,11 @@ pub(crate) fn describe_rename_remedy(
     let keep = match opened.tables {
         Some(_) => format!("keep the name {old}, because {SLOT_HAS_NAME}"),
         None => format!(
-            "to keep its checkpoints, dead letters and pauses, first run postrider consumers \
-             rename {old} {new}{selection}"
+            "to keep the checkpoints, dead letters and pauses of sink {old}, first run postrider \
+             consumers rename {old} {new}{selection}"
         ),
     };
-    format!("{keep}; if it shall start anew, run postrider config apply{selection}")
+    format!("{keep}; if sink {new} shall start anew, run postrider config apply{selection}")
 }
 
 /// Returns the sinks that the group runs or ran last, under the names that `sinks` gives them.

@@ -269,6 +269,49 @@ fn a_sink_that_is_renamed_leaves_its_former_name_to_a_new_sink() {
     assert!(left.contains("billing") && !left.contains("webhook"), "{left}");
 }
 
+/// Leaves `billing` behind one of three events, and `webhook` behind two. Then gives `billing` the
+/// destination of `webhook`, and returns the commands in the relay's refusal.
+fn refuse_used_name(home: &Home, receiver: &Receiver, has_record: bool) -> Vec<String> {
+    home.write("postrider.toml", format_file(receiver, "", &[UNNAMED, ("billing", "b", "")]));
+    home.append(&[("k1", "Placed")]);
+    home.postrider(&["run", "--once"]).expect(0);
+    if !has_record {
+        // 0.1.3 kept only checkpoints.
+        let sql = "DELETE FROM postrider_record; DELETE FROM postrider_history";
+        Connection::open(home.path("app.db")).expect("opened").execute_batch(sql).expect(sql);
+    }
+    home.write("postrider.toml", format_file(receiver, "", &[UNNAMED]));
+    home.append(&[("k2", "Placed")]);
+    home.postrider(&["run", "--once"]).expect(0);
+    home.append(&[("k3", "Placed")]);
+    home.write("postrider.toml", format_file(receiver, "", &[("billing", "a", "")]));
+    let refusal = home.postrider(&["run", "--once"]).expect(1).err;
+    let (_, remedy) = refusal.split_once("from its own checkpoints").expect(&refusal);
+    let line = remedy.lines().next().unwrap_or_default();
+    let commands = line.split("postrider ").skip(1).filter_map(|it| it.split([';', '[']).next());
+    commands.map(str::to_owned).collect()
+}
+
+#[test]
+fn a_sink_that_is_renamed_to_a_name_with_checkpoints_gets_what_each_remedy_says() {
+    // The commands continue from its own checkpoints, remove it, rename, and start anew.
+    let choices: [(&[usize], usize); 3] = [(&[0], 2), (&[1, 2], 1), (&[1, 3], 3)];
+    for has_record in [true, false] {
+        for (steps, expected) in choices {
+            let (home, receiver) = (Home::with_outbox(), Receiver::start());
+            let commands = refuse_used_name(&home, &receiver, has_record);
+            let before = receiver.accepted().len();
+            for command in steps.iter().map(|step| &commands[*step]) {
+                let confirmation = (!command.contains("rename")).then_some("--yes");
+                let words = Vec::from_iter(command.split_whitespace().chain(confirmation));
+                home.postrider(&words).expect(0);
+            }
+            home.postrider(&["run", "--once"]).expect(0);
+            assert_eq!(receiver.accepted().len() - before, expected, "{steps:?} of {commands:?}");
+        }
+    }
+}
+
 /// The entry is the one that 0.1.3 wrote before it moved the checkpoints.
 #[test]
 fn a_sink_that_is_renamed_by_an_earlier_release_continues_whether_or_not_that_has_finished() {
