@@ -48,7 +48,6 @@ use postrider_relay::SystemClock;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::log_notice;
-use crate::health;
 use crate::progress::describe_idle_filters;
 use crate::running::RunningRelay;
 
@@ -75,7 +74,7 @@ pub(crate) async fn watch_progress(
             record_mirror(&relay, &**log);
         }
         had_answer = record_progress(&relay, had_answer, &mut shown).await;
-        health::read_parked(&relay).await;
+        relay.read_parked().await;
         idle_filters = log_idle_filters(&relay, idle_filters);
         if had_answer && let Some(log) = &relay.opened.log {
             had_log_status = record_log(&relay, &**log, had_log_status, &mut log_shown).await;

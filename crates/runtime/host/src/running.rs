@@ -9,14 +9,14 @@ use std::time::Duration;
 use postrider_adapter::{LogStatus, OpenSource};
 use postrider_core::{
     Clock, ConsumerName, ConsumerProgress, Error, GroupName, LaterCounts, Notice, RelayId, Result,
-    Timestamp,
+    Step, Timestamp,
 };
 use postrider_relay::{Relay, RelayStatus, SystemClock};
 use tokio::sync::watch;
 
-use crate::health::reports::Report;
+use crate::health::sink::{RecentAttempts, SinkCondition};
 use crate::partitions::{add_successors, read_table_readers};
-use crate::progress::{Progress, count_later};
+use crate::progress::{Progress, count_later, is_any_parked};
 use crate::reason::Reason;
 use crate::setups::Setups;
 
@@ -40,7 +40,7 @@ pub struct RunningRelay {
     /// The labels that all metrics of the relay's route have.
     pub(crate) labels: Vec<Label>,
     /// What the other relays of the group have posted.
-    pub(crate) peers: watch::Sender<Vec<Report>>,
+    pub(crate) peers: watch::Sender<PeerReports>,
     /// What the live relays run. It is empty while this relay is alone with its consumers.
     pub(crate) setups: watch::Sender<Arc<Setups>>,
     /// The problems that the source last reported about itself.
@@ -50,6 +50,13 @@ pub struct RunningRelay {
 }
 
 type Label = (&'static str, String);
+
+#[derive(Default)]
+pub(crate) struct PeerReports {
+    pub(crate) faults: Vec<(Reason, SinkCondition)>,
+    /// Only the sinks that are failing.
+    pub(crate) attempts: Vec<(ConsumerName, RecentAttempts)>,
+}
 
 /// The running relay, or the reason why no relay runs.
 pub type StartResult = Result<RunningRelay, Notice>;
@@ -75,10 +82,6 @@ impl ProgressSnapshot {
     pub fn list_sink_rows(&self) -> impl Iterator<Item = &ConsumerProgress> {
         self.rows.iter().filter(|row| !postrider_serve::ReaderConfig::is_consumer(&row.consumer))
     }
-
-    fn has_readers(&self) -> bool {
-        self.list_sink_rows().count() < self.rows.len()
-    }
 }
 
 impl RunningRelay {
@@ -92,8 +95,52 @@ impl RunningRelay {
 
     /// Returns the faults of the group's other relays, from memory.
     pub fn list_peer_reasons(&self) -> Vec<Reason> {
+        self.peers.borrow().faults.iter().map(|(reason, _)| reason.clone()).collect()
+    }
+
+    /// Returns a sink's worst condition on any relay.
+    pub fn judge_sink(&self, name: &ConsumerName) -> SinkCondition {
+        let sinks = self.status.snapshot().sinks;
+        let faults = self.status.list_faults();
+        let own = faults.iter().filter(|fault| fault.sink.as_ref() == Some(name));
         let peers = self.peers.borrow();
-        peers.iter().flat_map(|peer| &peer.faults).map(|(reason, _)| reason.clone()).collect()
+        let others = peers.faults.iter().filter(|(reason, _)| reason.sink.as_ref() == Some(name));
+        let all = own.map(|fault| SinkCondition::of(fault, &sinks)).chain(others.map(|one| one.1));
+        // Without its database, no sink gets events.
+        let is_cut_off = faults.iter().any(|fault| {
+            fault.sink.is_none() && fault.cause.is_some_and(|code| code.step == Step::Connect)
+        });
+        let worst = all.chain(is_cut_off.then_some(SinkCondition::Stalled)).min();
+        let is_known = sinks.iter().any(|sink| sink.name == *name);
+        worst.unwrap_or(if is_known { SinkCondition::Flowing } else { SinkCondition::Starting })
+    }
+
+    /// Returns each sink's attempts: those of this relay, unless they fail only on another one.
+    pub fn list_attempts(&self) -> BTreeMap<ConsumerName, RecentAttempts> {
+        let mut all = self.list_own_attempts();
+        for (sink, other) in &self.peers.borrow().attempts {
+            if !all.get(sink).is_some_and(|own| own.is_failing()) {
+                all.insert(sink.clone(), *other);
+            }
+        }
+        all
+    }
+
+    pub(crate) fn list_own_attempts(&self) -> BTreeMap<ConsumerName, RecentAttempts> {
+        let snapshot = self.status.snapshot();
+        // A relay without partitions makes no attempts, so its last ones say nothing about a sink.
+        if snapshot.partitions.is_empty() {
+            return BTreeMap::new();
+        }
+        let rows = &self.progress.borrow().rows;
+        let attempts = snapshot.sinks.into_iter().map(|sink| {
+            let counts = self.status.count_attempts(&sink.name);
+            let has_letters = rows.iter().any(|row| row.consumer == sink.name && row.parked > 0);
+            let is_blocked = counts.is_blocked && (has_letters || sink.outstanding > 0);
+            let (all, failed) = (counts.recent, counts.recent_failures);
+            (sink.name, RecentAttempts { all, failed, is_blocked })
+        });
+        attempts.collect()
     }
 
     /// Returns the progress from memory, which has neither leases nor relays.
@@ -129,6 +176,13 @@ impl RunningRelay {
         Ok(rows)
     }
 
+    /// Reads whether a dead letter waits for an operator. Without dead letters, it asks nothing.
+    pub(crate) async fn read_parked(&self) {
+        let has_letters = self.progress.borrow().rows.iter().any(|row| row.parked > 0);
+        let is_parked = has_letters && is_any_parked(&self.opened).await.unwrap_or(false);
+        self.any_parked.send_replace(is_parked);
+    }
+
     /// Reads how many events each consumer's filter has left out. While nothing was ever filtered,
     /// only the first call queries the database.
     async fn read_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {
@@ -144,7 +198,8 @@ impl RunningRelay {
         let mut rows = self.opened.store.checkpoints.progress().await?;
         // Beside a log, the feed's readers cost a query. It is repeated only if it has found any.
         let known = self.progress.borrow().clone();
-        if known.at.is_none() || known.has_readers() {
+        let has_readers = known.list_sink_rows().count() < known.rows.len();
+        if known.at.is_none() || has_readers {
             rows.extend(read_table_readers(&self.opened).await?);
         }
         // Only a backlog or a pause keeps a sink in a closed partition, so an idle relay skips the

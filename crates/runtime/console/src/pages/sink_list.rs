@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use maud::Markup;
 use postrider_host::fleet::MemberState;
-use postrider_host::health::{RecentAttempts, SinkCondition};
+use postrider_host::health::SinkCondition;
 use postrider_host::progress::Progress;
 
 use super::attention::Pause;
@@ -78,7 +78,7 @@ fn find_other_relays(call: &Call, progress: Option<&Progress>) -> Option<BTreeSe
 pub(super) fn list_sinks(call: &Call, progress: Option<&Progress>, pauses: &[Pause]) -> Vec<Sink> {
     let running = call.started.as_ref().ok();
     let live = running.map(|running| running.status.snapshot().sinks).unwrap_or_default();
-    let attempts = running.map(RecentAttempts::list).unwrap_or_default();
+    let attempts = running.map(|one| one.list_attempts()).unwrap_or_default();
     let mut totals = progress.map(Progress::sum_by_consumer).unwrap_or_default();
     let mut sinks = Vec::new();
     let is_counted = call.config.source.adapter.has_outbox();
@@ -96,7 +96,7 @@ pub(super) fn list_sinks(call: &Call, progress: Option<&Progress>, pauses: &[Pau
             // Another relay reports that its member fails, but not at which sink.
             (_, Some(_)) if is_elsewhere => MemberState::Elsewhere.as_str(),
             (_, Some(state)) => state.as_str(),
-            (Some(running), None) => SinkCondition::judge(running, &config.options.name).as_str(),
+            (Some(running), None) => running.judge_sink(&config.options.name).as_str(),
         };
         let total = totals.remove(&config.options.name).unwrap_or_default();
         let lag = progress.map_or(0.0, |progress| total.lag(progress.now).as_secs_f64());

@@ -19,7 +19,6 @@ use super::recount::recount_awake;
 use super::schedule::Activity;
 use crate::error::to_notice;
 use crate::handle::RouteHandle;
-use crate::health::RecentAttempts;
 use crate::local_metrics::{LocalMetrics, capture};
 use crate::progress::sum_by_consumer;
 use crate::route::Route;
@@ -179,7 +178,7 @@ fn hash(value: impl Hash) -> u64 {
 /// until that relay has tried it.
 fn show_attempts(row: &mut Row, running: &RunningRelay) {
     let is_member = row.spec.as_ref().is_some_and(|spec| spec.member().is_some());
-    let attempts = RecentAttempts::list(running);
+    let attempts = running.list_attempts();
     let before = std::mem::take(&mut row.failing_sinks);
     for sink in running.status.snapshot().sinks {
         let recent = attempts.get(&sink.name).copied().unwrap_or_default();

@@ -12,7 +12,7 @@
 pub(crate) mod discards;
 pub(crate) mod reach;
 pub(crate) mod reports;
-mod sink;
+pub(crate) mod sink;
 mod stored;
 mod witness;
 
@@ -24,8 +24,9 @@ use postrider_relay::STALL_AFTER;
 use tokio::time::{Instant, sleep};
 
 use crate::config::Config;
+use crate::gauges::to_f64;
 use crate::handle::RouteHandle;
-use crate::progress::{Progress, is_any_parked};
+use crate::progress::Progress;
 use crate::reason::{Reason, merge_reasons};
 use crate::running::RunningRelay;
 use crate::setups::Setups;
@@ -117,7 +118,7 @@ pub(crate) async fn export(route: RouteHandle, running: RunningRelay) {
     loop {
         // The first pause lets the relay start, which is no problem.
         sleep(EXPORT_EVERY).await;
-        gauge.set(crate::to_f64(list_problems(&route).len() as u64));
+        gauge.set(to_f64(list_problems(&route).len() as u64));
     }
 }
 
@@ -170,11 +171,4 @@ pub(crate) async fn watch_setups(route: RouteHandle, running: RunningRelay) {
             seen = Some((now, Instant::now()));
         }
     }
-}
-
-/// Reads whether a dead letter waits for an operator. Without dead letters, it makes no request.
-pub(crate) async fn read_parked(running: &RunningRelay) {
-    let has_letters = running.progress.borrow().rows.iter().any(|row| row.parked > 0);
-    let is_parked = has_letters && is_any_parked(&running.opened).await.unwrap_or(false);
-    running.any_parked.send_replace(is_parked);
 }

@@ -16,8 +16,6 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use super::reports::Report;
-
 /// The timeout of `Sink::check`, and the longest pause between two checks of a suspect sink.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// A sink is suspect once it has had events for this long, and has confirmed none.
@@ -260,7 +258,7 @@ impl SinkProbes {
 
     /// Judges each sink, and starts the checks that are due. Returns what the peers need to know,
     /// which is nothing while no sink is suspect.
-    pub(super) fn update(&mut self, peers: &[Report]) -> Reaches {
+    pub(super) fn update(&mut self, peers: &[Reaches]) -> Reaches {
         let now = Instant::now();
         let is_aside = *self.status.aside().borrow();
         let controls = self.status.watch_controls().borrow().clone();
@@ -282,8 +280,7 @@ impl SinkProbes {
                 probe.rests_until = None;
             }
             let reach = probe.observe(snapshot, self.status.count_attempts(name), now);
-            let others = peers.iter().filter_map(|peer| peer.reaches.get(name).copied());
-            let others = Vec::from_iter(others);
+            let others = Vec::from_iter(peers.iter().filter_map(|peer| peer.get(name).copied()));
             probe.judge_try(&others, now);
             let is_suspected = others.into_iter().chain(reach).any(Reach::is_bad);
             probe.suspected_at = is_suspected.then(|| probe.suspected_at.unwrap_or(now));
@@ -310,18 +307,18 @@ impl SinkProbes {
 
     /// Steps aside for a peer that reaches more, or returns to help one that reaches less. An idle
     /// peer can show that only with events, so it gets those that keep failing here.
-    pub(super) fn give_way(&mut self, peers: &[Report]) {
+    pub(super) fn give_way(&mut self, peers: &[Reaches]) {
         let Self { own, probes, status, .. } = self;
         let now = Instant::now();
-        let covering = peers.iter().filter(|peer| is_covered(own, &peer.reaches));
-        let lost = Vec::from_iter(covering.clone().flat_map(|it| list_gains(&it.reaches, own)));
-        let untried = Vec::from_iter(covering.flat_map(|it| list_untried(&it.reaches, own)));
+        let covering = peers.iter().filter(|peer| is_covered(own, peer));
+        let lost = Vec::from_iter(covering.clone().flat_map(|it| list_gains(it, own)));
+        let untried = Vec::from_iter(covering.flat_map(|it| list_untried(it, own)));
         self.outdone_at = (!lost.is_empty()).then(|| self.outdone_at.unwrap_or(now));
         self.untried_at = (!untried.is_empty()).then(|| self.untried_at.unwrap_or(now));
         let is_aside = *status.aside().borrow();
         if is_aside {
             (self.outdone_at, self.untried_at) = (None, None);
-            if lost.is_empty() && peers.iter().any(|it| !list_gains(own, &it.reaches).is_empty()) {
+            if lost.is_empty() && peers.iter().any(|it| !list_gains(own, it).is_empty()) {
                 status.aside().send_replace(false);
             }
             return;

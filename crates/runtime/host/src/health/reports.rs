@@ -11,19 +11,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use postrider_adapter::OpenSource;
-use postrider_core::{ConsumerName, GroupName, Result};
+use postrider_core::{ConsumerName, GroupName};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::reach::{Reaches, SinkProbes, is_unchecked};
-use super::sink::{RecentAttempts, SinkCondition};
+use super::sink::RecentAttempts;
 use super::witness::Witness;
 use crate::bulletin::{Bulletin, HEALTH, ROUND};
 use crate::config::Config;
 use crate::reason::{Reason, merge_reasons};
-use crate::running::RunningRelay;
+use crate::running::{PeerReports, RunningRelay};
 
 /// What a relay posts. The fields are a stored format.
 #[derive(Serialize, Deserialize)]
@@ -39,21 +39,13 @@ type Postings = BTreeMap<String, Posting>;
 /// The time after which a round is given up, so that a database that hangs leaves no old fault.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What another relay has posted.
-#[derive(Default)]
-pub(crate) struct Report {
-    pub(crate) faults: Vec<(Reason, SinkCondition)>,
-    /// Only the sinks that are failing.
-    pub(super) attempts: Vec<(ConsumerName, RecentAttempts)>,
-    pub(super) reaches: Reaches,
-}
-
-fn read_reports(postings: Postings, config: &Config) -> Vec<Report> {
-    let read = |(relay, Posting { faults, attempts, reaches }): (String, Posting)| {
-        let faults = faults.into_iter().map(|one| one.into_reason(&relay, config)).collect();
-        Report { faults, attempts, reaches }
-    };
-    postings.into_iter().map(read).collect()
+fn read_reports(postings: Postings, config: &Config) -> PeerReports {
+    let mut all = PeerReports::default();
+    for (relay, Posting { faults, attempts, .. }) in postings {
+        all.faults.extend(faults.into_iter().map(|one| one.into_reason(&relay, config)));
+        all.attempts.extend(attempts);
+    }
+    all
 }
 
 /// Returns the lasting faults that a group's relays have posted, one for each cause.
@@ -61,7 +53,7 @@ pub async fn read_reasons(opened: &OpenSource, config: &Config, group: &GroupNam
     // An error is ignored, because the caller's other reads report a failing database.
     let bulletin = Bulletin::about(&opened.store, group, HEALTH, "");
     let postings: Postings = bulletin.read().await.unwrap_or_default();
-    let faults = read_reports(postings, config).into_iter().flat_map(|report| report.faults);
+    let faults = read_reports(postings, config).faults.into_iter();
     let mut reasons = merge_reasons(faults.map(|(reason, _)| reason).collect());
     reasons.retain(Reason::is_lasting);
     reasons
@@ -80,37 +72,34 @@ pub(crate) async fn share(
         Bulletin::about(&relay.opened.store, &current.borrow().group, HEALTH, relay.id.as_str());
     let rounds = async {
         let mut pause = ROUND;
+        let mut reaches = Vec::new();
         loop {
             tokio::select! {
                 () = sleep(pause) => {}
                 Some(()) = probes.finish_check() => {}
             }
             let config = current.borrow().clone();
-            let own = build_posting(&relay, &config, probes.update(&relay.peers.borrow()));
+            let own = build_posting(&relay, &config, probes.update(&reaches));
             pause = if own.is_none() { ROUND.max(idle_poll) } else { ROUND };
+            let exchange = async {
+                if let Some(own) = &own {
+                    return bulletin.exchange(own).await;
+                }
+                bulletin.withdraw().await;
+                let is_alone = reaches.is_empty() && has_all_partitions(&relay);
+                if is_alone { Ok(Postings::new()) } else { bulletin.read().await }
+            };
             // An error is ignored, because the relay itself reports a database that fails.
-            let round = timeout(ROUND_TIMEOUT, exchange(&relay, own, &mut bulletin)).await;
+            let round = timeout(ROUND_TIMEOUT, exchange).await;
             let postings = round.ok().and_then(Result::ok).unwrap_or_default();
+            reaches = postings.values().map(|peer| peer.reaches.clone()).collect();
             relay.peers.send_replace(read_reports(postings, &config));
-            probes.give_way(&relay.peers.borrow());
-            probes.update(&relay.peers.borrow());
+            probes.give_way(&reaches);
+            probes.update(&reaches);
         }
     };
     stop.run_until_cancelled(rounds).await;
     bulletin.withdraw().await;
-}
-
-async fn exchange(
-    relay: &RunningRelay,
-    own: Option<Posting>,
-    bulletin: &mut Bulletin,
-) -> Result<Postings> {
-    if let Some(own) = own {
-        return bulletin.exchange(&own).await;
-    }
-    bulletin.withdraw().await;
-    let is_alone = relay.peers.borrow().is_empty() && has_all_partitions(relay);
-    if is_alone { Ok(Postings::new()) } else { bulletin.read().await }
 }
 
 fn has_all_partitions(relay: &RunningRelay) -> bool {
@@ -130,7 +119,7 @@ fn build_posting(relay: &RunningRelay, config: &Config, mut reaches: Reaches) ->
     faults.retain(|fault| (fault.sink.is_some() || fault.cause.is_some()) && !is_unchecked(fault));
     let faults = faults.into_iter().chain(relay.status.find_pruning_fault());
     let faults = Vec::from_iter(faults.map(|fault| Witness::new(fault, &relay.status, config)));
-    let mut attempts = Vec::from_iter(RecentAttempts::list_own(relay));
+    let mut attempts = Vec::from_iter(relay.list_own_attempts());
     attempts.retain(|(_, one)| one.is_failing());
     let is_empty = faults.is_empty() && attempts.is_empty() && reaches.is_empty();
     (!is_empty).then_some(Posting { faults, attempts, reaches })

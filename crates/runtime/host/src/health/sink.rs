@@ -1,13 +1,9 @@
-//! The condition of one sink, on this relay and the others of its group.
+//! The condition of one sink on one relay, as relays show it and post it for each other.
 
-use std::collections::BTreeMap;
-
-use postrider_core::{ConsumerName, Step};
 use postrider_relay::{Fault, SinkSnapshot, SinkState};
 use serde::{Deserialize, Serialize};
 
 use super::reach::is_unchecked;
-use crate::running::RunningRelay;
 
 /// What a sink is doing, worst first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -37,7 +33,7 @@ impl SinkCondition {
     }
 
     /// Returns the condition in which a fault leaves its sink.
-    pub(super) fn of(fault: &Fault, sinks: &[SinkSnapshot]) -> Self {
+    pub(crate) fn of(fault: &Fault, sinks: &[SinkSnapshot]) -> Self {
         let sink = sinks.iter().find(|sink| Some(&sink.name) == fault.sink.as_ref());
         match sink.map(|sink| (&sink.state, sink.outstanding)) {
             Some((SinkState::Halted { .. }, _)) => Self::Halted,
@@ -46,24 +42,6 @@ impl SinkCondition {
             Some((_, 0)) if fault.is_of_sink => Self::Outage,
             _ => Self::Stalled,
         }
-    }
-
-    /// Returns a sink's worst condition on any relay.
-    pub fn judge(running: &RunningRelay, name: &ConsumerName) -> Self {
-        let sinks = running.status.snapshot().sinks;
-        let faults = running.status.list_faults();
-        let own = faults.iter().filter(|fault| fault.sink.as_ref() == Some(name));
-        let peers = running.peers.borrow();
-        let others = peers.iter().flat_map(|peer| &peer.faults);
-        let others = others.filter(|(reason, _)| reason.sink.as_ref() == Some(name));
-        let all = own.map(|fault| Self::of(fault, &sinks)).chain(others.map(|one| one.1));
-        // Without its database, no sink gets events.
-        let is_cut_off = faults.iter().any(|fault| {
-            fault.sink.is_none() && fault.cause.is_some_and(|code| code.step == Step::Connect)
-        });
-        let worst = all.chain(is_cut_off.then_some(Self::Stalled)).min();
-        let is_known = sinks.iter().any(|sink| sink.name == *name);
-        worst.unwrap_or(if is_known { Self::Flowing } else { Self::Starting })
     }
 }
 
@@ -82,32 +60,5 @@ impl RecentAttempts {
     /// Returns whether most attempts failed, or nothing gets through.
     pub fn is_failing(self) -> bool {
         self.is_blocked || self.failed > self.all / 2
-    }
-
-    /// Returns each sink's attempts: those of this relay, unless they fail only on another one.
-    pub fn list(running: &RunningRelay) -> BTreeMap<ConsumerName, Self> {
-        let mut all = Self::list_own(running);
-        for (sink, other) in running.peers.borrow().iter().flat_map(|peer| &peer.attempts) {
-            if !all.get(sink).is_some_and(|own| own.is_failing()) {
-                all.insert(sink.clone(), *other);
-            }
-        }
-        all
-    }
-
-    pub(super) fn list_own(running: &RunningRelay) -> BTreeMap<ConsumerName, Self> {
-        let snapshot = running.status.snapshot();
-        // A relay without partitions makes no attempts, so its last ones say nothing about a sink.
-        if snapshot.partitions.is_empty() {
-            return BTreeMap::new();
-        }
-        let rows = &running.progress.borrow().rows;
-        let attempts = snapshot.sinks.into_iter().map(|sink| {
-            let counts = running.status.count_attempts(&sink.name);
-            let has_letters = rows.iter().any(|row| row.consumer == sink.name && row.parked > 0);
-            let is_blocked = counts.is_blocked && (has_letters || sink.outstanding > 0);
-            (sink.name, Self { all: counts.recent, failed: counts.recent_failures, is_blocked })
-        });
-        attempts.collect()
     }
 }
