@@ -107,7 +107,7 @@ impl Site {
             }
         }
         let mut all = self.members.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|(name, _)| fleet.find_member(name).is_some());
+        all.retain(|(name, _)| fleet.view_member(name).is_some());
         for (name, console) in all.iter() {
             let Some(route) = fleet.find_route(name) else { continue };
             let Ok(running) = route.started.borrow().clone() else { continue };

@@ -155,7 +155,7 @@ fn select_members(call: &Call) -> Result<Vec<String>> {
         members.retain(has_label);
         ensure!(!members.is_empty(), Usage(format!("label: no member has {label:?}")));
     }
-    members.sort_by_key(|one| (one.dead_letters == 0, one.state == MemberState::Failing));
+    members.sort_by_key(|one| (one.counts.dead_letters == 0, one.state == MemberState::Failing));
     Ok(members.into_iter().map(|one| one.name).collect())
 }
 

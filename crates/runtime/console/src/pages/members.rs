@@ -135,7 +135,6 @@ fn read(call: &Call) -> ViewResult {
     let fleet = call.handle.fleet().context("list the members of a single route")?;
     let limit = call.params.parse("limit")?.unwrap_or(DEFAULT_LIMIT);
     let offset: usize = call.params.parse("offset")?.unwrap_or(0);
-    let own = fleet.summarize();
     let picture = fleet.take_picture();
     let all = &picture.members;
     let counts = || all.iter().filter_map(|one| one.counts);
@@ -173,9 +172,9 @@ fn read(call: &Call) -> ViewResult {
         dead_letters: counts().map(|one| one.dead_letters).sum(),
         counted: counts().count() as u64,
         outdated,
-        published: own.published,
-        connections: own.connections as u64,
-        slots_held: own.slots_held.map(|held| held as u64),
+        published: all.iter().map(|one| one.local.published).sum(),
+        connections: picture.connections as u64,
+        slots_held: picture.slots_held.map(|held| held as u64),
         findings,
         relays: list_relays(&picture),
         points: list_points(call),

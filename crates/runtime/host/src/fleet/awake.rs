@@ -14,7 +14,7 @@ use postrider_core::{ActiveControl, Notice, codes};
 use postrider_relay::{Fault, RelayStatus, SinkSnapshot, SinkState};
 use tokio_util::sync::CancellationToken;
 
-use super::board::{MemberSnapshot, Row};
+use super::board::{Counts, Row};
 use super::recount::recount_awake;
 use super::schedule::Activity;
 use crate::error::to_notice;
@@ -101,7 +101,7 @@ impl AwakeRelay {
         if let Some(log) = &log {
             row.slots = list_slots(log);
         }
-        show_progress(&mut row.snapshot, &progress, &snapshot.sinks);
+        show_progress(&mut row.snapshot.counts, &progress, &snapshot.sinks);
         row.counted_at = progress.at.or(row.counted_at);
         let faults = status.list_faults();
         let lasting =
@@ -111,7 +111,7 @@ impl AwakeRelay {
         }
         let has_joined = faults.iter().all(|fault| fault.sink.is_some());
         if has_joined {
-            row.snapshot.pauses = sum(|sink| sink.pauses);
+            row.snapshot.counts.pauses = sum(|sink| sink.pauses);
         }
         let is_counted = progress.at.is_some() || progress.error.is_some();
         let finished = published + sum(|sink| sink.parked + sink.filtered);
@@ -189,18 +189,14 @@ fn show_attempts(row: &mut Row, running: &RunningRelay) {
     }
 }
 
-fn show_progress(
-    snapshot: &mut MemberSnapshot,
-    progress: &ProgressSnapshot,
-    sinks: &[SinkSnapshot],
-) {
+fn show_progress(counts: &mut Counts, progress: &ProgressSnapshot, sinks: &[SinkSnapshot]) {
     let Some(at) = progress.at else { return };
     let totals = sum_by_consumer(&progress.rows);
     let own = || sinks.iter().filter_map(|sink| Some((sink, totals.get(&sink.name)?)));
-    snapshot.pending = own().map(|(sink, total)| total.pending.max(sink.outstanding)).sum();
-    snapshot.dead_letters = own().map(|(_, total)| total.parked).sum();
+    counts.pending = own().map(|(sink, total)| total.pending.max(sink.outstanding)).sum();
+    counts.dead_letters = own().map(|(_, total)| total.parked).sum();
     let lags = own().map(|(sink, total)| total.lag(at).max(sink.since_progress));
-    snapshot.lag = lags.max().unwrap_or_default();
+    counts.lag = lags.max().unwrap_or_default();
 }
 
 async fn deliver(mut route: Route, stop: CancellationToken) -> Result<(), Notice> {

@@ -49,10 +49,21 @@ impl MemberState {
     }
 }
 
-/// One member or route at one moment. The counts from its database are as old as its relay's last
-/// read.
+/// The counts from a member's database.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Counts {
+    /// The number of events beyond the checkpoints.
+    pub pending: u64,
+    /// The age of the oldest pending event. Relays share it in whole seconds.
+    pub lag: Duration,
+    /// Dead letters that are kept.
+    pub dead_letters: u64,
+    /// Pauses in force.
+    pub pauses: u64,
+}
+
+/// One member or route at one moment.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct MemberSnapshot {
     /// The member's name.
     pub name: String,
@@ -67,52 +78,14 @@ pub struct MemberSnapshot {
     pub slot: Option<u32>,
     /// Why the member fails, if it does.
     pub problem: Option<Notice>,
-    /// The age of the member's oldest pending event.
-    pub lag: Duration,
-    /// The number of events beyond the checkpoints of the member's sinks.
-    pub pending: u64,
-    /// Dead letters that are kept.
-    pub dead_letters: u64,
-    /// Pauses in force.
-    pub pauses: u64,
+    /// The counts, which are as old as its relay's last read.
+    pub counts: Counts,
     /// Events that this process has delivered.
     pub published: u64,
     /// How often this process has started the member's relay.
     pub wakes: u64,
     /// The number of connections that the member may have open now.
     pub connections: usize,
-}
-
-/// The sums over all members at one moment.
-#[derive(Debug, Clone, Default)]
-#[non_exhaustive]
-pub struct FleetSummary {
-    /// All members.
-    pub members: usize,
-    /// See [`MemberState::Failing`].
-    pub failing: usize,
-    /// See [`MemberState::Waiting`].
-    pub waiting: usize,
-    /// See [`MemberState::Awake`].
-    pub awake: usize,
-    /// See [`MemberState::Asleep`].
-    pub asleep: usize,
-    /// See [`MemberState::Elsewhere`].
-    pub elsewhere: usize,
-    /// The highest lag of any member.
-    pub lag: Duration,
-    /// Events beyond the checkpoints.
-    pub pending: u64,
-    /// Dead letters that are kept.
-    pub dead_letters: u64,
-    /// Events that this process has delivered.
-    pub published: u64,
-    /// The number of connections that may be open now, including those that read each server's
-    /// statistics to detect writes.
-    pub connections: usize,
-    /// The number of slots (sets of members) whose lease this relay holds. `None` without
-    /// `[fleet.control]`.
-    pub slots_held: Option<usize>,
 }
 
 /// The status of one member or route.
@@ -200,15 +173,8 @@ impl Row {
         self.keep_last_report();
         self.failure = None;
         self.failing_sinks.clear();
-        self.clear_backlog();
-        self.snapshot.dead_letters = 0;
-        self.snapshot.pauses = 0;
+        self.snapshot.counts = Counts::default();
         self.show(MemberState::Elsewhere);
-    }
-
-    pub(super) fn clear_backlog(&mut self) {
-        self.snapshot.pending = 0;
-        self.snapshot.lag = Duration::ZERO;
     }
 
     pub(super) fn take_snapshot(&self) -> MemberSnapshot {
@@ -283,26 +249,8 @@ impl Board {
         }
     }
 
-    pub(super) fn summarize(&self) -> FleetSummary {
-        let mut sum = FleetSummary {
-            members: self.rows.len(),
-            connections: self.connections,
-            slots_held: self.slots.as_ref().map(|slots| slots.held.len()),
-            ..FleetSummary::default()
-        };
-        for Row { snapshot, .. } in self.rows.values() {
-            match snapshot.state {
-                MemberState::Failing => sum.failing += 1,
-                MemberState::Waiting => sum.waiting += 1,
-                MemberState::Awake => sum.awake += 1,
-                MemberState::Asleep => sum.asleep += 1,
-                MemberState::Elsewhere => sum.elsewhere += 1,
-            }
-            sum.lag = sum.lag.max(snapshot.lag);
-            sum.pending += snapshot.pending;
-            sum.dead_letters += snapshot.dead_letters;
-            sum.published += snapshot.published;
-        }
-        sum
+    /// Counts the events that this relay has delivered for the members in the list.
+    pub(super) fn count_published(&self) -> u64 {
+        self.rows.values().map(|row| row.snapshot.published).sum()
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use postrider_core::{Notice, codes};
 use tokio::sync::watch;
 
-use super::board::{FleetSummary, MemberSnapshot, MemberState, Row};
+use super::board::{Counts, MemberSnapshot, MemberState, Row};
 use super::context::{Context, Message};
 use super::picture::{MemberView, Picture};
 use super::spec::Spec;
@@ -69,11 +69,6 @@ impl FleetHandle {
         self.context.reload.notify_one();
     }
 
-    /// Returns the sums over all members.
-    pub fn summarize(&self) -> FleetSummary {
-        self.context.board().summarize()
-    }
-
     /// Returns all members, worst first: failing members, and then by lag, dead letters, pauses and
     /// state.
     pub fn list_members(&self) -> Vec<MemberSnapshot> {
@@ -81,14 +76,10 @@ impl FleetHandle {
             Vec::from_iter(self.context.board().rows.values().map(Row::take_snapshot));
         members.sort_by_key(|one| {
             let is_failing = one.state == MemberState::Failing;
-            (Reverse((is_failing, one.lag.as_secs(), one.dead_letters, one.pauses)), one.state)
+            let Counts { lag, dead_letters, pauses, .. } = one.counts;
+            (Reverse((is_failing, lag.as_secs(), dead_letters, pauses)), one.state)
         });
         members
-    }
-
-    /// Returns the member with this name.
-    pub fn find_member(&self, name: &str) -> Option<MemberSnapshot> {
-        self.context.board().rows.get(name).map(Row::take_snapshot)
     }
 
     /// Returns all members and relays of the fleet, from memory.

@@ -114,15 +114,16 @@ impl MergedGauges {
 }
 
 pub(super) fn export_board(board: &Board, longest_wait: Duration) {
-    let sum = board.summarize();
-    let counts = [sum.failing, sum.waiting, sum.awake, sum.asleep, sum.elsewhere];
-    for (state, count) in MemberState::ALL.into_iter().zip(counts) {
+    let members = || board.rows.values().map(|row| &row.snapshot);
+    for state in MemberState::ALL {
+        let count = members().filter(|one| one.state == state).count();
         gauge!("postrider_fleet_members", "state" => state.as_str()).set(to_f64(count as u64));
     }
-    gauge!("postrider_fleet_pending_events").set(to_f64(sum.pending));
-    gauge!("postrider_fleet_dead_letters").set(to_f64(sum.dead_letters));
-    gauge!("postrider_fleet_lag_seconds").set(sum.lag);
-    gauge!("postrider_fleet_connections").set(to_f64(sum.connections as u64));
+    let counts = || members().map(|one| one.counts);
+    gauge!("postrider_fleet_pending_events").set(to_f64(counts().map(|it| it.pending).sum()));
+    gauge!("postrider_fleet_dead_letters").set(to_f64(counts().map(|it| it.dead_letters).sum()));
+    gauge!("postrider_fleet_lag_seconds").set(counts().map(|it| it.lag).max().unwrap_or_default());
+    gauge!("postrider_fleet_connections").set(to_f64(board.connections as u64));
     gauge!("postrider_fleet_waiting_seconds").set(longest_wait);
     gauge!("postrider_fleet_problems").set(to_f64(board.problems.len() as u64));
     if let Some(slots) = &board.slots {

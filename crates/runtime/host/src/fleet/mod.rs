@@ -44,7 +44,7 @@ use crate::config::{Deployment, Requirement, load_deployment};
 use crate::error::Usage;
 use crate::start::{Observer, RouteOptions};
 use board::Board;
-pub use board::{FleetSummary, MemberSnapshot, MemberState};
+pub use board::{Counts, MemberSnapshot, MemberState};
 use context::{Context, Message};
 pub use handle::{FleetHandle, Visit};
 pub use orphaned_slots::SlotSearch;
@@ -52,7 +52,7 @@ pub use picture::{MemberView, Picture, RelayView};
 use roster::ConfigWatcher;
 use schedule::Limits;
 pub use size::describe_empty_list;
-pub use summary::{Counts, RelayFacts};
+pub use summary::RelayFacts;
 use supervisor::Supervisor;
 
 /// The limits for a file with `[[route]]`. They are so high that routes never take turns, and

@@ -11,8 +11,8 @@ use postrider_core::{Clock, LeaseInfo, Notice, RelayId, codes};
 use postrider_relay::SystemClock;
 use tokio::time::Instant;
 
-use super::board::{Board, MemberSnapshot, MemberState, Row};
-use super::summary::{Counts, RelayFacts, Report, Summary, hash_names};
+use super::board::{Board, Counts, MemberSnapshot, MemberState, Row};
+use super::summary::{RelayFacts, Report, Summary, hash_names};
 use crate::build::describe_version;
 use crate::bulletin::describe_failure;
 
@@ -33,6 +33,10 @@ pub struct Picture {
     pub relays: Vec<RelayView>,
     /// A count that grows with each event that any relay delivers. Only its growth has a meaning.
     pub published: u64,
+    /// The connections that this relay may have open now, also those that read statistics.
+    pub connections: usize,
+    /// The number of slots whose lease this relay holds. `None` without `[fleet.control]`.
+    pub slots_held: Option<usize>,
 }
 
 /// One member, whichever relay serves it.
@@ -108,9 +112,9 @@ impl Row {
     /// Returns the report of a member that this relay serves. Until this relay has read the
     /// member's database, the counts are those of the member's former relay.
     fn build_report(&self) -> Report {
-        let MemberSnapshot { state, pending, lag, dead_letters, pauses, .. } = self.snapshot;
-        let own = self.counted_at.map(|_| Counts { pending, lag, dead_letters, pauses });
-        let counts = own.or_else(|| self.shared.as_ref()?.report.counts);
+        let MemberSnapshot { state, counts, .. } = self.snapshot;
+        let counts =
+            self.counted_at.map(|_| counts).or_else(|| self.shared.as_ref()?.report.counts);
         let is_old = self.counted_at.map_or(counts.is_some(), |at| {
             state == MemberState::Failing && SystemClock.now().since(at) > COUNTS_OLD_AFTER
         });
@@ -162,7 +166,7 @@ impl Board {
         RelayFacts {
             slots: self.slots.as_ref().map_or(0, |slots| slots.held.len() as u64),
             is_drained: self.slots.as_ref().is_some_and(|slots| slots.is_drained),
-            published: self.summarize().published + self.published_of_removed,
+            published: self.count_published() + self.published_of_removed,
             problem: problem.map(|problem| problem.code.unwrap_or(codes::RELAY_READY)),
             version: describe_version(),
         }
@@ -285,6 +289,8 @@ impl Board {
             members,
             relays: ids.iter().map(|id| self.view_relay(id)).collect(),
             published: self.collect_facts().published.saturating_add(self.peers.published),
+            connections: self.connections,
+            slots_held: self.slots.as_ref().map(|slots| slots.held.len()),
         }
     }
 }

@@ -120,8 +120,8 @@ async fn count_sleeper(fleet: &FleetHandle, name: &str, wakes: u64) {
         && row.snapshot.wakes == wakes
         && row.snapshot.state != MemberState::Elsewhere
     {
-        row.snapshot.pending = own().map(|total| total.pending).sum();
-        row.snapshot.lag = own().map(|total| total.lag(at)).max().unwrap_or_default();
+        row.snapshot.counts.pending = own().map(|total| total.pending).sum();
+        row.snapshot.counts.lag = own().map(|total| total.lag(at)).max().unwrap_or_default();
     }
 }
 

@@ -9,9 +9,9 @@ use postrider_core::{Backoff, Code, GroupName, Leases, RelayId, RelayStore, Resu
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::board::MemberState;
+use super::board::{Counts, MemberState};
 use super::context::Context;
-use super::summary::{Counts, Report, SUBJECT, format_summary, parse_summary};
+use super::summary::{Report, SUBJECT, format_summary, parse_summary};
 use crate::bulletin::{Bulletin, ROUND, format_kind};
 
 /// How often a relay looks for changed figures, which it posts without waiting for the next round.

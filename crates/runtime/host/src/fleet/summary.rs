@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use postrider_core::Code;
 
-use super::board::MemberState;
+use super::board::{Counts, MemberState};
 use crate::bulletin::hash_text;
 
 /// The subject under which summaries are posted.
@@ -20,19 +20,6 @@ type StoredReport = (String, Option<String>, Option<[u64; 4]>, bool, bool);
 type StoredFacts = (u64, bool, u64, Option<String>, String);
 /// A stored [`Summary`], in the order of its fields.
 pub(super) type Posting = (StoredFacts, u32, StoredReport, BTreeMap<String, StoredReport>);
-
-/// The counts from a member's database.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Counts {
-    /// The number of events beyond the checkpoints.
-    pub pending: u64,
-    /// The age of the oldest pending event. Relays share it in whole seconds.
-    pub lag: Duration,
-    /// Dead letters that are kept.
-    pub dead_letters: u64,
-    /// Pauses in force.
-    pub pauses: u64,
-}
 
 /// What the relay that serves a member knows about it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -132,7 +132,7 @@ impl Supervisor {
             }
         }
         self.export();
-        let published = self.context.board().summarize().published;
+        let published = self.context.board().count_published();
         let took = asked_at.elapsed();
         tracing::info!(event = "fleet_stopped", ?took, published, "drained and stopped");
     }
@@ -388,7 +388,8 @@ impl Supervisor {
                 }
                 if found.pending.is_empty() {
                     retain_lasting(&mut member.gauges, false);
-                    row.clear_backlog();
+                    let counts = &mut row.snapshot.counts;
+                    (counts.pending, counts.lag) = (0, Duration::ZERO);
                 }
                 entry.end_check(member.summarize_work(&found), &context.limits, now);
                 let is_written = std::mem::take(&mut member.is_written);

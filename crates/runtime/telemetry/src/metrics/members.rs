@@ -23,9 +23,9 @@ pub fn export_members(all: &Metrics, fleet: FleetHandle, limit: usize) {
             let labels = [("member", one.name)];
             for (name, value) in [
                 ("postrider_member_failing", f64::from(one.state == MemberState::Failing)),
-                ("postrider_member_lag_seconds", one.lag.as_secs_f64()),
-                ("postrider_member_pending_events", to_f64(one.pending)),
-                ("postrider_member_dead_letters", to_f64(one.dead_letters)),
+                ("postrider_member_lag_seconds", one.counts.lag.as_secs_f64()),
+                ("postrider_member_pending_events", to_f64(one.counts.pending)),
+                ("postrider_member_dead_letters", to_f64(one.counts.dead_letters)),
             ] {
                 metrics::gauge!(name, &labels).set(value);
             }

@@ -74,7 +74,7 @@ impl Fixture {
     }
 
     pub(super) fn member(&self, name: &str) -> MemberSnapshot {
-        self.handle.find_member(name).unwrap_or_default()
+        self.handle.view_member(name).map(|view| view.local).unwrap_or_default()
     }
 
     pub(super) async fn receive(&mut self) -> Message {

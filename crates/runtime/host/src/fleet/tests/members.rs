@@ -7,7 +7,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::fixture::{APPEND, FLEET, Fixture, Home, SQLITE};
 use crate::control::{Operator, Scope};
-use crate::fleet::MemberState::{Asleep, Failing};
+use crate::fleet::FleetHandle;
+use crate::fleet::MemberState::{Asleep, Awake, Elsewhere, Failing};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_come_fail_change_and_go_without_touching_another() {
@@ -30,7 +31,7 @@ async fn members_come_fail_change_and_go_without_touching_another() {
     fixture.wait_for_lines("x", 1).await;
     fixture.run_until(|fixture| fixture.member("x").problem.is_none()).await;
     std::fs::remove_file(fixture.home.path("members/x.toml")).unwrap();
-    fixture.run_until(|fixture| fixture.handle.find_member("x").is_none()).await;
+    fixture.run_until(|fixture| fixture.handle.view_member("x").is_none()).await;
 
     std::fs::rename(fixture.home.path("members"), fixture.home.path("away")).unwrap();
     fixture.run_until(|fixture| !fixture.handle.list_reasons().is_empty()).await;
@@ -52,7 +53,7 @@ async fn members_take_turns_and_a_new_sink_reaches_those_that_sleep() {
     fixture.home.write("postrider.toml", &(config + sink));
     fixture.handle.request_reload();
     let has_all = |fixture: &Fixture| {
-        assert!(fixture.handle.summarize().awake <= 1);
+        assert!(fixture.handle.list_members().iter().filter(|one| one.state == Awake).count() <= 1);
         ["a", "b", "new-a", "new-b"].map(|name| fixture.home.count_lines(name)) == [3; 4]
     };
     fixture.run_until(has_all).await;
@@ -118,12 +119,13 @@ async fn a_paused_member_moves_to_the_next_relay_and_shows_its_backlog_while_it_
         tasks.spawn(fleet.run(relay.1.clone()));
         relay
     });
+    let find_state = |handle: &FleetHandle| Some(handle.view_member("a")?.local.state);
     wait_until("one relay has it", || {
-        let [a, b] = relays.each_ref().map(|(handle, _)| handle.summarize());
-        (a.asleep + b.asleep, a.elsewhere + b.elsewhere) == (1, 1)
+        let states = relays.each_ref().map(|(handle, _)| find_state(handle));
+        states.contains(&Some(Asleep)) && states.contains(&Some(Elsewhere))
     })
     .await;
-    relays.sort_by_key(|(handle, _)| handle.summarize().elsewhere);
+    relays.sort_by_key(|(handle, _)| find_state(handle));
     let [(_, stop_first), (next, stop_next)] = relays;
     let visit = next.visit("a").await.unwrap();
     let opened = visit.route.started.borrow().clone().unwrap().opened;
@@ -133,7 +135,8 @@ async fn a_paused_member_moves_to_the_next_relay_and_shows_its_backlog_while_it_
     home.execute("a", APPEND);
     stop_first.cancel();
     tasks.join_next().await.unwrap().unwrap().unwrap();
-    let read = || next.find_member("a").map(|one| (one.state, one.pauses, one.pending));
+    let read =
+        || next.list_members().pop().map(|it| (it.state, it.counts.pauses, it.counts.pending));
     wait_until("it sleeps with its figures", || read() == Some((Asleep, 1, 1))).await;
 
     operator.resume(&Scope::default()).await.unwrap();
