@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -14,6 +14,7 @@ use metrics::atomics::AtomicU64;
 use metrics::{
     Counter, Gauge, Histogram, Key, KeyName, Label, Metadata, Recorder, SharedString, Unit,
 };
+use postrider_core::lock;
 
 /// A metric's name and labels.
 pub(crate) type Series = (String, Vec<Label>);
@@ -42,7 +43,7 @@ impl LocalMetrics {
     /// gauges.
     pub(crate) fn flush(&self) -> Vec<(Arc<Series>, f64)> {
         let mut gauges = Vec::new();
-        for Cell { series, value, flushed } in self.lock().values_mut() {
+        for Cell { series, value, flushed } in lock(&self.cells).values_mut() {
             let value = value.load(Ordering::Relaxed);
             if let Some(flushed) = flushed {
                 let gain = value.saturating_sub(std::mem::replace(flushed, value));
@@ -54,17 +55,13 @@ impl LocalMetrics {
         gauges
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Cell>> {
-        self.cells.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn register(&self, key: &Key, flushed: Option<u64>) -> Arc<AtomicU64> {
         let create = || {
             let labels = key.labels().filter(|label| !self.dropped_labels.contains(&label.key()));
             let series = Arc::new((key.name().to_owned(), labels.cloned().collect()));
             Cell { series, value: Arc::default(), flushed }
         };
-        Arc::clone(&self.lock().entry(key.get_hash()).or_insert_with(create).value)
+        Arc::clone(&lock(&self.cells).entry(key.get_hash()).or_insert_with(create).value)
     }
 }
 

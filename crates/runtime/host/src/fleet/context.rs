@@ -1,10 +1,10 @@
 //! What the tasks of a fleet share, and their messages to the supervisor.
 
 use std::sync::atomic::AtomicU64;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use postrider_adapter::{ActivityMark, FoundWork};
-use postrider_core::Notice;
+use postrider_core::{Notice, lock};
 use postrider_relay::Slots;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -70,7 +70,7 @@ pub(super) struct Context {
 
 impl Context {
     pub(super) fn board(&self) -> MutexGuard<'_, Board> {
-        self.board.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.board)
     }
 
     pub(super) fn send(&self, message: Message) {

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::BoxFuture;
 use postrider_adapter::{FoundWork, WorkFinder};
-use postrider_core::{ActiveControl, Control, Notice};
+use postrider_core::{ActiveControl, Notice, lock};
 use postrider_settings::Value;
 use tracing::Span;
 
@@ -15,10 +15,11 @@ use super::context::CheckOutcome;
 use super::metrics::{Gauges, retain_lasting};
 use super::schedule::{Limits, Server, WorkSummary};
 use super::spec::{SourceSection, Spec, is_process_key};
-use super::waits::Waits;
+use super::waits::{WaitingObserver, Waits};
 use crate::error::to_notice;
 use crate::local_metrics::LocalMetrics;
 use crate::owner;
+use crate::pauses::split_pause;
 use crate::reload::find_request;
 use crate::route::Route;
 use crate::start::{Observer, RouteOptions};
@@ -136,7 +137,8 @@ impl LocalMember {
             && route.started.borrow().is_ok()
             && restart.iter().all(|key| is_process_key(key));
         if can_reload {
-            self.waits.clear();
+            // The sinks may have other destinations after the reload.
+            lock(&self.waits).clear();
             route.request_reload();
             self.spec = spec.clone();
         }
@@ -180,15 +182,12 @@ impl LocalMember {
     /// Only a relay updates the gauges of dead letters, pauses and a paused backlog. So a change in
     /// these also counts as work, or alerts would miss a sleeping member.
     pub(super) fn summarize_work(&mut self, found: &FoundWork) -> WorkSummary {
-        let is_pause = |active: &ActiveControl| {
-            matches!(active.control, Control::Pause { .. } | Control::PauseKey { .. })
-        };
         if found.next_due_in.is_none() {
             self.gauges.retain(|(series, _)| series.0 != "postrider_later_events");
         }
         let has_unread = self.gauges.iter().any(|(one, _)| one.0 == "postrider_rows_unaccounted");
         let has_figures = found.parked > 0
-            || found.wanted.controls.iter().any(is_pause)
+            || found.wanted.controls.iter().any(|it| split_pause(&it.control).is_some())
             || !self.gauges.is_empty();
         let counts = (found.parked, found.history);
         let has_changed = self.last_check.replace(counts) != Some(counts);
@@ -239,8 +238,8 @@ impl LocalMember {
         };
         let route =
             Route::new(self.spec.configure()?, options).map_err(|error| to_notice(&error))?;
-        let (awake, run) =
-            AwakeRelay::start(route.with_observer(self.waits.add_to(observer)), metrics);
+        let observer = WaitingObserver { inner: observer, waits: Arc::clone(&self.waits) };
+        let (awake, run) = AwakeRelay::start(route.with_observer(Arc::new(observer)), metrics);
         self.awake = Some(awake);
         Ok(run)
     }

@@ -26,21 +26,18 @@ mod supervisor;
 mod tests;
 mod waits;
 
-use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Result;
 use futures_util::FutureExt;
-use postrider_adapter::Kinds;
 use postrider_relay::Shared;
-use postrider_settings::Lookup;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use crate::config::{Deployment, Requirement, load_deployment};
+use crate::config::Deployment;
 use crate::error::Usage;
 use crate::start::{Observer, RouteOptions};
 use board::Board;
@@ -74,16 +71,6 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// Reads a file with `[[route]]` or `[fleet]`.
-    ///
-    /// # Errors
-    /// As [`new`](Self::new), and all problems of the file.
-    pub fn load(kinds: Kinds, file: impl AsRef<Path>) -> Result<Self> {
-        let file =
-            load_deployment(kinds, file.as_ref(), Requirement::SourceAndSinks, Lookup::Resolve)?;
-        Self::new(file, RouteOptions::default())
-    }
-
     /// Builds the fleet without connecting. Of `options`, only `init` and `admin` apply.
     ///
     /// # Errors
@@ -133,14 +120,6 @@ impl Fleet {
         let watcher =
             ConfigWatcher { context, first: file, process, options, observer: Arc::new(()) };
         Ok(Self { watcher, inbox })
-    }
-
-    /// Lets the fleet create or upgrade the tables of each database, as `postrider run --init`
-    /// does.
-    #[must_use]
-    pub fn with_init(mut self) -> Self {
-        self.watcher.options.init = true;
-        self
     }
 
     /// Lets `observer` trace the sinks and follow the file's log level.

@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use postrider_core::Notice;
-use postrider_relay::{Slots, find_slot};
+use postrider_relay::find_slot;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -55,14 +55,11 @@ pub(super) struct Supervisor {
     servers: Servers,
     /// The members that should exist.
     roster: Roster,
-    /// The slots (sets of members) that this relay leases. `None` without a control database,
-    /// where this relay serves all members.
-    slots: Option<Slots>,
     /// The members that this relay serves now, by their ids in the schedule.
     members: BTreeMap<Id, LocalMember>,
     ids: BTreeMap<String, Id>,
-    /// The names of the members whose state in `members` may differ from what `roster` and `slots`
-    /// ask for.
+    /// The names of the members whose state in `members` may differ from what `roster` and the
+    /// board's slots ask for.
     unreconciled: BTreeSet<String>,
     /// The names of the members whose settings could not be used, and which are tried again at
     /// `admit_at`.
@@ -93,7 +90,6 @@ impl Supervisor {
             observer: Arc::clone(&watcher.observer),
             inbox,
             roster: Roster::default(),
-            slots: None,
             members: BTreeMap::new(),
             ids: BTreeMap::new(),
             unreconciled: BTreeSet::new(),
@@ -154,10 +150,9 @@ impl Supervisor {
             Message::RosterChanged(roster) => self.take_roster(roster),
             Message::SlotsChanged(slots) => {
                 let mut board = self.context.board();
-                board.slots = Some(slots.clone());
                 board.set_problem(Concern::Placement, slots.problem.clone());
                 self.unreconciled.extend(self.roster.specs.keys().cloned());
-                self.slots = Some(slots);
+                board.slots = Some(slots);
             }
             Message::ChangeTokens(tokens) => {
                 for (id, token) in tokens {
@@ -284,7 +279,7 @@ impl Supervisor {
     /// Takes one step to add, update or remove the member `name`. A member should be served here if
     /// it is listed, and this relay leases its slot or has no control database.
     fn reconcile(&mut self, name: String) {
-        let is_here = self.slots.as_ref().is_none_or(|slots| slots.has_member(&name));
+        let is_here = self.context.board().slots.as_ref().is_none_or(|it| it.has_member(&name));
         let spec = if is_here { self.roster.specs.get(&name).cloned() } else { None };
         if let Some(&id) = self.ids.get(&name) {
             return self.reconcile_existing(id, spec);
@@ -296,8 +291,9 @@ impl Supervisor {
         {
             board.published_of_removed += row.snapshot.published;
         }
+        let slot = board.slots.as_ref().map(|slots| find_slot(&name, slots.count));
         let Some(row) = board.rows.get_mut(&name) else { return };
-        row.snapshot.slot = self.slots.as_ref().map(|slots| find_slot(&name, slots.count));
+        row.snapshot.slot = slot;
         let Some(admitted) = admitted else { return row.show_elsewhere() };
         if let Err(notice) = admitted {
             row.failure = Some(notice);

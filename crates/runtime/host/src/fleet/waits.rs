@@ -15,42 +15,29 @@ use tokio::time::Instant;
 use crate::start::Observer;
 
 #[derive(Clone)]
-struct Wait {
+pub(super) struct Wait {
     until: Instant,
     cause: Error,
 }
 
+/// Wraps each sink of a member. The wrapper stores a wait that the sink asks for, such as
+/// `Retry-After`, and obeys the wait from an earlier run.
+pub(super) struct WaitingObserver {
+    pub(super) inner: Arc<dyn Observer>,
+    pub(super) waits: Waits,
+}
+
 /// The waits that a member's sinks have asked for, by sink. A sink's next confirmation removes its
 /// wait.
-#[derive(Clone, Default)]
-pub(super) struct Waits(Arc<Mutex<HashMap<String, Wait>>>);
-
-impl Waits {
-    /// Forgets all waits. Call it after a reload, because the sinks may have other destinations
-    /// then.
-    pub(super) fn clear(&self) {
-        lock(&self.0).clear();
-    }
-
-    /// Returns an observer that wraps each sink of a run. The wrapper stores a wait that the sink
-    /// asks for, such as `Retry-After`, and obeys the wait from an earlier run.
-    pub(super) fn add_to(&self, observer: Arc<dyn Observer>) -> Arc<dyn Observer> {
-        Arc::new(WaitingObserver { inner: observer, waits: self.clone() })
-    }
-}
-
-struct WaitingObserver {
-    inner: Arc<dyn Observer>,
-    waits: Waits,
-}
+pub(super) type Waits = Arc<Mutex<HashMap<String, Wait>>>;
 
 impl Observer for WaitingObserver {
     fn trace_sink(&self, name: &str, kind: &str, sink: Arc<dyn Sink>) -> Arc<dyn Sink> {
         Arc::new(WaitingSink {
             inner: self.inner.trace_sink(name, kind, sink),
-            earlier: lock(&self.waits.0).get(name).cloned(),
+            earlier: lock(&self.waits).get(name).cloned(),
             name: name.to_owned(),
-            waits: self.waits.clone(),
+            waits: Arc::clone(&self.waits),
         })
     }
 
@@ -70,12 +57,12 @@ struct WaitingSink {
 impl WaitingSink {
     fn record(&self, outcome: &Outcome) {
         match outcome {
-            Outcome::Confirmed | Outcome::Duplicate => drop(lock(&self.waits.0).remove(&self.name)),
+            Outcome::Confirmed | Outcome::Duplicate => drop(lock(&self.waits).remove(&self.name)),
             Outcome::Failed(cause) => {
                 if let ErrorKind::Throttled { retry_after: Some(time) } = cause.kind() {
                     let until = Instant::now() + time.min(MAX_RETRY_AFTER);
                     let wait = Wait { until, cause: cause.clone() };
-                    lock(&self.waits.0).insert(self.name.clone(), wait);
+                    lock(&self.waits).insert(self.name.clone(), wait);
                 }
             }
             Outcome::HeldBack => {}

@@ -4,12 +4,15 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use postrider_kinds::KINDS;
+use postrider_settings::Lookup;
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 
+use crate::config::{Requirement, load_deployment};
 use crate::fleet::context::Message;
 use crate::fleet::supervisor::Supervisor;
 use crate::fleet::{Fleet, FleetHandle, MemberSnapshot, MemberState};
+use crate::start::RouteOptions;
 
 /// `poll_every` is so long that no poll can hide a missed change token.
 pub(super) const FLEET: &str = "[[sink]]\nkind = 'jsonl'\npath = '{member}.jsonl'\n\
@@ -40,7 +43,10 @@ impl Home {
     }
 
     pub(super) fn load(&self) -> Fleet {
-        Fleet::load(KINDS, self.path("postrider.toml")).unwrap().with_init()
+        let options = RouteOptions { init: true, ..RouteOptions::default() };
+        let path = self.path("postrider.toml");
+        let file = load_deployment(KINDS, &path, Requirement::SourceAndSinks, Lookup::Resolve);
+        Fleet::new(file.unwrap(), options).unwrap()
     }
 
     pub(super) fn execute(&self, member: &str, sql: &str) -> rusqlite::Connection {
