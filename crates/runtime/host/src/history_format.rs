@@ -44,12 +44,6 @@ impl RelaySetup {
             fingerprint: config.compute_fingerprint(),
         }
     }
-
-    /// Parses the text that `Display` writes.
-    pub fn parse(text: &str) -> Option<Self> {
-        let (version, hash) = text.strip_prefix("version ")?.split_once(", configuration ")?;
-        Some(Self { version: version.to_owned(), fingerprint: hash.to_owned() })
-    }
 }
 
 /// Returns the history's `detail` text for a relay's start or reload: the [`RelaySetup`], then each
@@ -81,10 +75,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_setup_that_a_release_stored_is_parsed_and_written_back_unchanged() {
-        let stored = "version 0.1.0 (b25f9ff), configuration 05a5d19e";
-        let setup = RelaySetup::parse(stored).expect("the stored format");
-        assert_eq!((&*setup.version, &*setup.fingerprint), ("0.1.0 (b25f9ff)", "05a5d19e"));
-        assert_eq!(setup.to_string(), stored);
+    fn a_setup_that_a_release_stored_is_still_written_in_the_same_words() {
+        let setup =
+            RelaySetup { version: "0.1.0 (b25f9ff)".into(), fingerprint: "05a5d19e".into() };
+        assert_eq!(setup.to_string(), "version 0.1.0 (b25f9ff), configuration 05a5d19e");
     }
 }

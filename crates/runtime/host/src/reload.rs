@@ -16,9 +16,9 @@ use crate::admission::admit;
 use crate::config::{Config, OpenSink};
 use crate::control::Operator;
 use crate::history_format::{
-    RELOAD_FAILED, RELOADED_PARTLY, STARTED, format_detail, has_same_tables,
+    RELOAD_FAILED, RELOADED_PARTLY, RelaySetup, STARTED, format_detail, has_same_tables,
 };
-pub use crate::history_format::{RELOADED, RelaySetup, format_request_reason};
+pub use crate::history_format::{RELOADED, format_request_reason};
 use crate::plan::Plan;
 use crate::presence::{Presence, SharedPresence};
 use crate::running::RunningRelay;

@@ -12,6 +12,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::board::Board;
 use super::schedule::{Id, Limits, Server};
 use super::spec::Roster;
+use crate::history_format::RelaySetup;
 
 /// The result of checking a member for work.
 pub(super) enum CheckOutcome {
@@ -46,13 +47,15 @@ pub(super) enum Message {
     ReservationEnded(Id),
 }
 
-/// The result of the last reload, as it is written to the history.
+/// The result of the start or of the last reload, as it is written to the history.
 #[derive(Clone)]
-pub(super) struct ReloadResult {
+pub(super) struct LoadResult {
     /// The number of the request in the control database's history, or 0 if there was no request.
     pub(super) request: u64,
     pub(super) verb: &'static str,
     pub(super) detail: String,
+    /// What the relay runs from now on. `None` after a failure, which changes nothing.
+    pub(super) setup: Option<RelaySetup>,
 }
 
 pub(super) struct Context {
@@ -62,7 +65,7 @@ pub(super) struct Context {
     pub(super) reload: Notify,
     /// The number of the request that the next reload answers, or 0 if there is no request.
     pub(super) reload_request: AtomicU64,
-    pub(super) last_reload: watch::Sender<Option<ReloadResult>>,
+    pub(super) last_reload: watch::Sender<Option<LoadResult>>,
     /// The channel to the fleet's event loop. It needs no bound, because that loop never waits for
     /// anything but its next message.
     pub(super) messages: mpsc::UnboundedSender<Message>,

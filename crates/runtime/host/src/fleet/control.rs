@@ -13,7 +13,7 @@ use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::board::Concern;
-use super::context::{Message, ReloadResult};
+use super::context::{LoadResult, Message};
 use super::roster::ConfigWatcher;
 use super::sharing::Participant;
 use crate::config::{Config, FleetTemplate};
@@ -42,7 +42,9 @@ pub(super) fn join(
     };
     let requests = placement.subscribe();
     context.board().relay = Some(this.relay.clone());
-    let setup = format_detail(&fleet.template, &[]);
+    let detail = format_detail(&fleet.template, &[]);
+    let setup = Some(RelaySetup::of(&fleet.template));
+    let start = LoadResult { request: 0, verb: STARTED, detail, setup };
     let route = watcher.options.clone();
     let mut slots = placement.subscribe();
     // The supervisor must get the slots before the first list of members. Otherwise it would start
@@ -51,15 +53,13 @@ pub(super) fn join(
     Ok(Box::pin(async move {
         let show = |problem| context.board().set_problem(Concern::OpeningControl, problem);
         let report = |why: Notice| show(Some(why.prefixed("cannot use the control database: ")));
-        let (sender, for_answers) = oneshot::channel();
-        let (share_sender, for_sharing) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let open = wait_for_source(&control, &route, &report).then(async |opened| {
             show(None);
             // If reading the controls fails, an old request looks new and causes one needless
             // reload.
             let controls = opened.store.read_controls().await.unwrap_or_default();
             let _ = sender.send((opened.store.clone(), controls));
-            let _ = share_sender.send(opened.store.clone());
             opened.store
         });
         let follow = async {
@@ -67,24 +67,23 @@ pub(super) fn join(
                 context.send(Message::SlotsChanged(slots.borrow_and_update().clone()));
             }
         };
-        let answer = async {
-            let Some(Ok((store, controls))) = stop.run_until_cancelled(for_answers).await else {
+        let take_part = async {
+            let Some(Ok((store, controls))) = stop.run_until_cancelled(receiver).await else {
                 return;
             };
             let handled = find_request(&controls, &this.group);
             let mut presence = Presence::new(&store, &this.relay, &this.group);
-            let answering = async {
-                this.record((&store, &mut presence), STARTED, setup, String::new()).await;
-                this.answer_reloads(&store, &mut presence, requests, handled).await;
+            let answer = async {
+                let answering = async {
+                    this.record(&store, &mut presence, start).await;
+                    this.answer_reloads(&store, &mut presence, requests, handled).await;
+                };
+                stop.run_until_cancelled(answering).await;
+                presence.withdraw().await;
             };
-            stop.run_until_cancelled(answering).await;
-            presence.withdraw().await;
+            tokio::join!(answer, this.share(&store, &stop));
         };
-        let share = async {
-            let Some(Ok(store)) = stop.run_until_cancelled(for_sharing).await else { return };
-            this.share(&store, &stop).await;
-        };
-        tokio::join!(placement.run(open, stop.clone()), follow, answer, share);
+        tokio::join!(placement.run(open, stop.clone()), follow, take_part);
     }))
 }
 
@@ -113,24 +112,17 @@ impl Participant {
                     }
                 }
                 Ok(()) = last_reload.changed() => {
-                    let last = last_reload.borrow_and_update().clone();
-                    let Some(ReloadResult { request, verb, detail }) = last else { continue };
-                    let reason = (request != 0).then(|| format_request_reason(request));
-                    self.record((store, presence), verb, detail, reason.unwrap_or_default()).await;
+                    let Some(last) = last_reload.borrow_and_update().clone() else { continue };
+                    self.record(store, presence, last).await;
                 }
                 else => return,
             }
         }
     }
 
-    async fn record(
-        &self,
-        (store, presence): (&RelayStore, &mut Presence),
-        verb: &str,
-        detail: String,
-        reason: String,
-    ) {
-        let setup = detail.split(';').next().and_then(RelaySetup::parse);
+    async fn record(&self, store: &RelayStore, presence: &mut Presence, result: LoadResult) {
+        let LoadResult { request, verb, detail, setup } = result;
+        let reason = if request == 0 { String::new() } else { format_request_reason(request) };
         let action = Action { actor: self.relay.to_string(), verb: verb.into(), detail, reason };
         let record = async {
             if let Some(setup) = setup {

@@ -12,12 +12,12 @@ use postrider_settings::Lookup;
 use tokio::sync::watch;
 
 use super::board::Concern;
-use super::context::{Context, Message, ReloadResult};
+use super::context::{Context, LoadResult, Message};
 use super::size::RecentSize;
 use super::spec::{Address, Roster, Spec, is_process_key};
 use crate::config::{Config, Deployment, MemberList, Requirement, load_deployment};
 use crate::error::log_notice;
-use crate::history_format::{RELOADED, RELOADED_PARTLY, format_detail};
+use crate::history_format::{RELOADED, RELOADED_PARTLY, RelaySetup, format_detail};
 use crate::reload::{report_failure, report_restart};
 use crate::start::{Observer, RouteOptions};
 
@@ -71,21 +71,20 @@ impl ConfigWatcher {
                     has_changed = true;
                     size = RecentSize::default();
                 }
-                let (verb, detail) = match result {
-                    Ok(None) => (RELOADED, format_detail(file.process(), &[])),
-                    Ok(Some(restart)) => {
-                        (RELOADED_PARTLY, format_detail(file.process(), &[restart]))
-                    }
-                    Err(error) => report_failure(error),
-                };
-                self.context.last_reload.send_replace(Some(ReloadResult { request, verb, detail }));
+                let setup = result.is_ok().then(|| RelaySetup::of(file.process()));
+                let (verb, detail) = result.unwrap_or_else(report_failure);
+                let result = LoadResult { request, verb, detail, setup };
+                self.context.last_reload.send_replace(Some(result));
             }
         }
     }
 
-    /// Reads the file again and applies it. Returns a sentence that names the changes which need a
-    /// restart, if there are any.
-    async fn reload(&self, file: &mut Deployment, list: &MemberList) -> Result<Option<String>> {
+    /// Reads the file again and applies it. Returns the verb and the detail for the history.
+    async fn reload(
+        &self,
+        file: &mut Deployment,
+        list: &MemberList,
+    ) -> Result<(&'static str, String)> {
         let began = tokio::time::Instant::now();
         let old = self.process.borrow().clone();
         let path = old.file.clone();
@@ -124,7 +123,9 @@ impl ConfigWatcher {
         };
         let took = began.elapsed();
         tracing::info!(event = "config_reloaded", changes, ?took, "configuration reloaded");
-        Ok(report_restart(&restart))
+        let left_out = Vec::from_iter(report_restart(&restart));
+        let verb = if left_out.is_empty() { RELOADED } else { RELOADED_PARTLY };
+        Ok((verb, format_detail(file.process(), &left_out)))
     }
 }
 
