@@ -93,7 +93,7 @@ pub(super) fn run(
                 }
                 let result = operator.skip(&skip).await?;
                 let document = json!({ "skipping": [control], "result": result.as_str() });
-                let text = escape(&result.describe(&control)).to_string();
+                let text = escape(&skip.describe(&result)).to_string();
                 Ok(output.print_result(&document, &text)?)
             })
         }

@@ -248,7 +248,7 @@ async fn skip(call: &Call) -> Result<Outcome> {
         operator.withdraw_skip(&skip).await?;
         return Ok(report(format!("The skip is withdrawn: {control}."), None));
     }
-    let mut message = operator.skip(&skip).await?.describe(&control) + ".";
+    let mut message = skip.describe(&operator.skip(&skip).await?) + ".";
     message[..1].make_ascii_uppercase();
     Ok(report(message, None))
 }

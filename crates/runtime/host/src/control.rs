@@ -16,7 +16,6 @@ use crate::error::{SourceContext, Usage};
 use crate::history_format::format_tables_suffix;
 pub use crate::pauses::{describe_pause, split_pause};
 use crate::skip_state::list_spent;
-pub use crate::unreadable::Unreadable;
 
 /// The most parked dead letters of one key that a resume reads. A pause parks one for each sink.
 const MAX_PARKED_OF_KEY: usize = 1_000;

@@ -41,7 +41,6 @@ pub mod stand_in;
 mod start;
 pub mod starts;
 pub mod tls;
-mod unreadable;
 
 pub use fleet::{Fleet, FleetHandle};
 pub use gauges::to_f64;

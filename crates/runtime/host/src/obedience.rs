@@ -23,7 +23,8 @@ pub enum Obedience {
     /// Every relay acts on it.
     #[default]
     Done,
-    /// These relays have not confirmed it yet. Without any, it waits for a relay to start.
+    /// These relays have not confirmed it yet. Without any, it waits for a relay to start, or
+    /// to reach the event of a skip.
     Waits(Vec<String>),
 }
 

@@ -1,11 +1,14 @@
 //! Requeues, skips and drops dead letters for an operator, and says what such a change leaves out.
 
 use anyhow::Result;
-use postrider_core::{DeadLetterFilter, DeadLetterState, Notice};
+use postrider_core::store::StateChange;
+use postrider_core::{DeadLetterFilter, DeadLetterId, DeadLetterState, Notice};
 
 use crate::control::{Operator, Scope, describe_dead_letters, describe_pause, split_pause};
 use crate::error::SourceContext;
-use crate::unreadable::Unreadable;
+
+/// The dead letters in one read, which leaves out their payloads.
+const PAGE: usize = 1_000;
 
 /// What to do with dead letters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,8 +26,8 @@ impl SettleAction {
     pub fn list_states(self) -> &'static [DeadLetterState] {
         use DeadLetterState::{Parked, Requeued, Skipped, Waiting};
         match self {
-            Self::Requeue => &[Parked, Skipped],
-            Self::Skip => &[Parked, Requeued],
+            Self::Requeue => &StateChange::REQUEUE.from,
+            Self::Skip => &StateChange::SKIP.from,
             Self::Drop => &[Parked, Waiting, Requeued, Skipped],
         }
     }
@@ -35,6 +38,39 @@ impl SettleAction {
         let is_parked_only = self == Self::Requeue && filter.ids.is_empty();
         let state = filter.state.or(is_parked_only.then_some(DeadLetterState::Parked));
         DeadLetterFilter { state, ..filter.clone() }
+    }
+
+    /// Returns a filter for each state in which the action changes what `filter` selects.
+    fn split_by_state(self, filter: &DeadLetterFilter) -> Vec<DeadLetterFilter> {
+        let filter = self.narrow(filter);
+        let states =
+            self.list_states().iter().filter(|it| filter.state.is_none_or(|own| own == **it));
+        states.map(|state| DeadLetterFilter { state: Some(*state), ..filter.clone() }).collect()
+    }
+}
+
+/// The unreadable dead letters that a requeue selects.
+#[derive(Debug, Default)]
+pub struct Unreadable {
+    /// How many there are.
+    pub count: u64,
+    first: Option<DeadLetterId>,
+}
+
+impl Unreadable {
+    /// Says what to do instead of a requeue, if there is such a dead letter. `selection` has the
+    /// flags that choose its route or member.
+    pub fn explain(&self, selection: &str) -> Option<String> {
+        let id = self.first?.get();
+        let subject = match self.count {
+            1 => format!("dead letter {id} is unreadable, so it"),
+            count => format!("{count} dead letters, such as {id}, are unreadable, so they"),
+        };
+        Some(format!(
+            "{subject} cannot be requeued; read it with postrider dead-letters show {id} \
+             --payload{selection}, and correct the receiver's data yourself; then postrider \
+             dead-letters skip --id {id}{selection} lets its key continue without it"
+        ))
     }
 }
 
@@ -62,14 +98,10 @@ impl Operator<'_> {
         settle: SettleAction,
         filter: &DeadLetterFilter,
     ) -> Result<u64> {
-        let filter = &settle.narrow(filter);
         let mut count = 0;
-        for &state in settle.list_states() {
-            if filter.state.is_none_or(|own| own == state) {
-                let filter = DeadLetterFilter { state: Some(state), ..filter.clone() };
-                let counted = self.opened.store.dead_letters.count(&filter).await;
-                count += counted.source_context("count dead letters")?;
-            }
+        for filter in settle.split_by_state(filter) {
+            let counted = self.opened.store.dead_letters.count(&filter).await;
+            count += counted.source_context("count dead letters")?;
         }
         Ok(count.saturating_sub(self.find_unreadable(settle, filter).await?.count))
     }
@@ -115,11 +147,23 @@ impl Operator<'_> {
         settle: SettleAction,
         filter: &DeadLetterFilter,
     ) -> Result<Unreadable> {
+        let mut found = Unreadable::default();
         if settle != SettleAction::Requeue {
-            return Ok(Unreadable::default());
+            return Ok(found);
         }
-        let found =
-            Unreadable::find(&*self.opened.store.dead_letters, &settle.narrow(filter)).await;
-        found.source_context("look for unreadable dead letters")
+        for filter in settle.split_by_state(filter) {
+            let mut after = None;
+            loop {
+                let page = self.opened.store.dead_letters.list_heads(&filter, after, PAGE).await;
+                let page = page.source_context("look for unreadable dead letters")?;
+                let Some(last) = page.last() else { break };
+                after = Some(last.id);
+                for head in page.iter().filter(|head| head.event_id.is_none()) {
+                    found.count += 1;
+                    found.first.get_or_insert(head.id);
+                }
+            }
+        }
+        Ok(found)
     }
 }

@@ -12,36 +12,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::control::{Operator, refuse};
 use crate::error::SourceContext;
-use crate::obedience::{POLL_EVERY, WAIT_FOR_RELAY};
+use crate::obedience::{Obedience, POLL_EVERY, WAIT_FOR_RELAY};
 use crate::skip_state::Standing;
 pub use crate::skip_state::{Skip, describe_waiting};
-
-/// What has become of a skip that was set.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SkipResult {
-    /// The event is a skipped dead letter.
-    Done,
-    /// No relay has reached the event yet. The skip stays in force.
-    Waits,
-}
-
-impl SkipResult {
-    /// Returns the result's word in JSON.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Done => "done",
-            Self::Waits => "waits",
-        }
-    }
-
-    /// Describes the result of `skip` for people.
-    pub fn describe(self, skip: &Control) -> String {
-        match self {
-            Self::Done => format!("skipped: {skip}"),
-            Self::Waits => format!("the skip waits for a relay to reach the event: {skip}"),
-        }
-    }
-}
 
 impl Operator<'_> {
     /// Names an event for `sink`, which may be left out if there is only one.
@@ -61,8 +34,8 @@ impl Operator<'_> {
     }
 
     /// Makes an event a skipped dead letter, now or when a relay reaches it. Refuses an event that
-    /// does not exist, or that the sink has passed.
-    pub async fn skip(&self, skip: &Skip) -> Result<SkipResult> {
+    /// does not exist, or that the sink has passed. A skip that waits stays in force.
+    pub async fn skip(&self, skip: &Skip) -> Result<Obedience> {
         let Skip { sink, partition, position } = skip;
         let standing = skip.read_standing(self.opened).await?;
         if standing.letter.is_none() {
@@ -91,18 +64,18 @@ impl Operator<'_> {
     }
 
     /// Waits up to `time` for the event to become a skipped dead letter.
-    async fn watch(&self, skip: &Skip, time: Duration) -> Result<SkipResult> {
+    async fn watch(&self, skip: &Skip, time: Duration) -> Result<Obedience> {
         let until = Instant::now() + time;
         loop {
             let Standing { letter, is_passed, .. } = skip.read_standing(self.opened).await?;
             match letter.map(|letter| (letter.state, letter.id)) {
-                Some((DeadLetterState::Skipped, _)) => return Ok(SkipResult::Done),
+                Some((DeadLetterState::Skipped, _)) => return Ok(Obedience::Done),
                 // A relay may also have parked the event just before it read the skip.
                 Some((DeadLetterState::Parked | DeadLetterState::Requeued, id)) => {
                     let filter = DeadLetterFilter { ids: vec![id], ..DeadLetterFilter::default() };
                     let count = self.opened.store.dead_letters.skip(&filter).await;
                     if count.source_context("skip the dead letter")? > 0 {
-                        return Ok(SkipResult::Done);
+                        return Ok(Obedience::Done);
                     }
                 }
                 None if is_passed => return skip.refuse_passed(),
@@ -111,7 +84,7 @@ impl Operator<'_> {
                 Some((DeadLetterState::Waiting, _)) | None => {}
             }
             if Instant::now() >= until {
-                return Ok(SkipResult::Waits);
+                return Ok(Obedience::Waits(Vec::new()));
             }
             sleep(POLL_EVERY).await;
         }
@@ -139,6 +112,15 @@ impl Operator<'_> {
 }
 
 impl Skip {
+    /// Describes what has become of this skip, for people.
+    pub fn describe(&self, result: &Obedience) -> String {
+        let skip = self.to_control();
+        match result {
+            Obedience::Done => format!("skipped: {skip}"),
+            Obedience::Waits(_) => format!("the skip waits for a relay to reach the event: {skip}"),
+        }
+    }
+
     fn refuse_passed<T>(&self) -> Result<T> {
         refuse(format!(
             "nothing was skipped: the event was already delivered, dropped or left out ({})",
