@@ -15,7 +15,7 @@ use postrider_adapter::{Advice, LogMirror, LogStatus, OpenSource};
 use postrider_core::{ConsumerName, ConsumerProgress, GroupName, PartitionId};
 use postrider_host::config::{Config, Deployment, Requirement};
 use postrider_host::error::{SourceContext, Usage};
-use postrider_host::health::{describe_discards, describe_fresh_conflict, read_warnings};
+use postrider_host::health::{describe_discards, read_warnings};
 use postrider_host::partitions::list_open;
 use postrider_host::progress::{Progress, describe_idle_filters};
 use postrider_host::serve::ReaderConfig;
@@ -78,14 +78,18 @@ async fn read_status(
         wait_for_readers(&opened).await?;
     }
     let snapshot = StatusSnapshot::take(&opened, group.unwrap_or(&config.group).clone()).await?;
-    let warnings = read_warnings(&opened, config, &snapshot.progress, snapshot.log.as_ref()).await;
+    let setups = snapshot.progress.read_setups(&opened, config).await;
+    let warnings =
+        read_warnings(&opened, config, &snapshot.progress, &setups, snapshot.log.as_ref()).await;
     let mut advice = opened.collect_advice().await;
     advice.weaker.extend(config.list_weak_settings());
     let Progress { consumers, filtered, .. } = &snapshot.progress;
     advice.weaker.extend(describe_idle_filters(consumers, filtered));
     advice.weaker.extend(snapshot.progress.describe_foreign_readers(config));
     advice.weaker.extend(describe_discards(&opened, &snapshot.progress.group).await);
-    advice.weaker.extend(describe_fresh_conflict(&opened, &snapshot.progress).await);
+    if !snapshot.progress.relays.is_empty() {
+        advice.weaker.extend(setups.describe_fresh_conflict(snapshot.progress.now));
+    }
     let (controls, selection) = (&snapshot.progress.controls, config.format_selection());
     advice.weaker.extend(skip::describe_waiting(&opened, controls, &selection).await?);
     advice.attention = [warnings, advice.attention].concat();
@@ -137,7 +141,7 @@ impl StatusSnapshot {
             mirrors = source.read_mirrors().await;
         }
         let mut heads = Vec::new();
-        let (progress, own) = Progress::read_with_own(opened, group).await?;
+        let (progress, own) = Progress::read(opened, group).await?;
         let open = list_open(opened).await.source_context("list partitions")?;
         let unfinished = progress.consumers.iter().filter(|one| !one.ended && log.is_none());
         let closed: BTreeSet<_> = unfinished

@@ -103,7 +103,7 @@ fn compare_setups(checklist: &mut Checklist, setups: &Setups, config: &Config) {
     let is_whole = config.sinks.iter().all(|sink| sink.chosen.section.unresolved.is_empty());
     let is_other = pairs.len() == 1 && pairs.iter().all(|it| *it.0 == version && *it.1 != own);
     checklist.record(codes::RELAYS_CONFIGURATIONS, conflict);
-    let is_reported = setups.has_conflict();
+    let is_reported = setups.find_conflict().is_some();
     for (id, is_found, found) in [
         (codes::RELAYS_VERSIONS, versions.len() > 1, all.clone()),
         (codes::RELAYS_CONFIGURATIONS, pairs.len() > versions.len() && !is_reported, all.clone()),

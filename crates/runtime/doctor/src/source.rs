@@ -85,7 +85,7 @@ async fn examine_progress(
     config: &Config,
 ) -> Result<Progress> {
     let flatten = |error| to_notice(&error).to_error(ErrorKind::Transient);
-    let progress = Progress::read(opened, config.group.clone()).await.map_err(flatten)?;
+    let (progress, _) = Progress::read(opened, config.group.clone()).await.map_err(flatten)?;
     let idle_filters = describe_idle_filters(&progress.consumers, &progress.filtered);
     checklist.record_notices(codes::SOURCE_ADVICE, &idle_filters);
     let skipped = describe_skipped(opened, config, &progress).await?;

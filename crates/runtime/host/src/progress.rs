@@ -97,23 +97,20 @@ pub(crate) fn describe_stray(
     let (code, harm) = config.source.adapter.describe_stray(totals[consumer].pending);
     let (name, file) = (consumer.as_str(), config.file.display());
     let selection = config.format_selection();
-    if config.is_reader(consumer) {
-        let problem = format!("consumer {name:?} is not a reader in {file}: {harm}");
-        return code.notice(problem).with_remedy(format!(
-            "if the reader is no longer used, remove it: postrider consumers remove \
-             {name:?}{selection}"
-        ));
-    }
+    let is_reader = config.is_reader(consumer);
+    let (role, noun) = if is_reader { ("reader", "reader") } else { ("sink", "consumer") };
     let has_new_sink = config.sinks.iter().any(|sink| !totals.contains_key(&sink.options.name));
-    let rename = if has_new_sink && config.source.adapter.has_outbox() {
+    let rename = if has_new_sink && config.source.adapter.has_outbox() && !is_reader {
         format!("if it has a new name, run postrider consumers rename {name:?} NEW{selection}; ")
     } else {
         String::new()
     };
-    code.notice(format!("consumer {name:?} is not a sink in {file}: {harm}")).with_remedy(format!(
-        "{rename}if the consumer is no longer used, remove it: postrider consumers remove \
+    code.notice(format!("consumer {name:?} is not a {role} in {file}: {harm}")).with_remedy(
+        format!(
+            "{rename}if the {noun} is no longer used, remove it: postrider consumers remove \
          {name:?}{selection}"
-    ))
+        ),
+    )
 }
 
 /// Describes each consumer whose filter has dropped many events and let none through. That may be
@@ -188,20 +185,12 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Reads the group's progress from the source.
+    /// Reads the group's progress from the source. Also returns [`Standing::own`]: the rows in
+    /// which `pending` leaves out the events of successor partitions.
     ///
     /// # Errors
     /// When the database fails.
-    pub async fn read(opened: &OpenSource, group: GroupName) -> Result<Self> {
-        Ok(Self::read_with_own(opened, group).await?.0)
-    }
-
-    /// Like [`read`](Self::read), but also returns [`Standing::own`]: the rows in which `pending`
-    /// leaves out the events of successor partitions.
-    ///
-    /// # Errors
-    /// When the database fails.
-    pub async fn read_with_own(
+    pub async fn read(
         opened: &OpenSource,
         group: GroupName,
     ) -> Result<(Self, Vec<ConsumerProgress>)> {
@@ -215,10 +204,9 @@ impl Progress {
         let controls = opened.store.read_controls().await.source_context("read controls")?;
         let relays = opened.store.leases.relays(&group).await.source_context("list relays")?;
         let now = SystemClock.now();
-        Ok((
-            Self { group, now, leases, consumers, controls, relays, any_parked, filtered, later },
-            own,
-        ))
+        let progress =
+            Self { group, now, leases, consumers, controls, relays, any_parked, filtered, later };
+        Ok((progress, own))
     }
 
     /// Returns whether a relay of the group holds a lease.

@@ -134,7 +134,7 @@ impl Setups {
     }
 
     /// Describes a relay that holds back a sink's events, because its file is another.
-    pub(crate) fn find_conflict(&self) -> Option<Notice> {
+    pub fn find_conflict(&self) -> Option<Notice> {
         let mut pairs =
             self.wanted.sinks.iter().flat_map(|it| self.live.iter().map(move |one| (it, one)));
         let problem = pairs.find_map(|(sink, one)| {
@@ -156,11 +156,6 @@ impl Setups {
         Some(codes::RELAYS_DISAGREE.notice(problem).with_remedy(
             "give all relays one file, and run postrider config apply and postrider reload with it",
         ))
-    }
-
-    /// Returns whether a relay holds back a sink's events, because its file is another.
-    pub fn has_conflict(&self) -> bool {
-        self.find_conflict().is_some()
     }
 
     /// Returns a conflict that a roll-out no longer explains.

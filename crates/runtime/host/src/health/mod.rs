@@ -35,7 +35,7 @@ pub use crate::bulletin::list_running;
 pub use discards::describe_discards;
 pub use reports::read_reasons;
 pub use sink::{RecentAttempts, SinkCondition};
-pub use stored::{describe_fresh_conflict, read_warnings};
+pub use stored::read_warnings;
 
 /// How often the gauge is updated, from memory.
 const EXPORT_EVERY: Duration = Duration::from_secs(2);

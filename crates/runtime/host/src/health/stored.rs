@@ -23,12 +23,12 @@ pub async fn read_warnings(
     opened: &OpenSource,
     config: &Config,
     progress: &Progress,
+    setups: &Setups,
     log: Option<&LogStatus>,
 ) -> Vec<Notice> {
     let reasons = read_reasons(opened, config, &progress.group).await;
     let failing = Vec::from_iter(reasons.iter().filter_map(|reason| reason.sink.clone()));
-    let setups = progress.read_setups(opened, config).await;
-    let mut warnings = progress.find_warnings(config, &failing, &setups);
+    let mut warnings = progress.find_warnings(config, &failing, setups);
     if progress.any_parked {
         warnings.extend(describe_held_retention(opened, config).await);
     }
@@ -66,15 +66,6 @@ fn can_new_sink_read_all(config: &Config, progress: &Progress) -> bool {
     let is_new = |name: &ConsumerName| progress.consumers.iter().all(|row| row.consumer != *name);
     let mut sinks = config.sinks.iter().map(|sink| &sink.options);
     config.sinks.is_empty() || sinks.any(|one| one.from == StartFrom::Oldest && is_new(&one.name))
-}
-
-/// Describes relays that disagree, while a roll-out may still explain it.
-pub async fn describe_fresh_conflict(opened: &OpenSource, progress: &Progress) -> Option<Notice> {
-    if progress.relays.is_empty() {
-        return None;
-    }
-    let setups = Setups::read(&opened.store, &progress.group).await.ok()?;
-    setups.describe_fresh_conflict(progress.now)
 }
 
 /// Reports a replication slot that nobody reads, with the cause if a relay is running. Unlike
