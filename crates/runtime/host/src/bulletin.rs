@@ -139,7 +139,7 @@ mod tests {
         let file = folder.path().join("postrider.toml");
         std::fs::write(&file, "[source]\nkind = 'sqlite'\nurl = 'app.db'").unwrap();
         let config = load(KINDS, &file, Requirement::Source, Lookup::Resolve).unwrap();
-        let store = crate::open_with(&config, SchemaOnOpen::Migrate).await.unwrap().store;
+        let store = config.open(SchemaOnOpen::Migrate).await.unwrap().store;
         let [mut writer, mut reader] =
             ["a", "b"].map(|relay| Bulletin::about(&store, &config.group, "test", relay));
         writer.ttl = Duration::MAX;

@@ -48,5 +48,4 @@ pub use handle::RouteHandle;
 pub use reason::Reason;
 pub use route::{Route, run_routes};
 pub use running::{ProgressSnapshot, RunningRelay, StartResult};
-pub use start::is_same_process;
-pub use start::{Observer, RouteOptions, build_relay, open, open_unchecked, open_with};
+pub use start::{Observer, RouteOptions, build_relay, is_same_process, open, open_unchecked};

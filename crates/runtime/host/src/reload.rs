@@ -71,7 +71,8 @@ impl Reloader {
                 None if self.options.is_member => "reload of the fleet".to_owned(),
                 None => "SIGHUP".to_owned(),
             };
-            self.record(verb, detail, reason).await;
+            let config = self.config.borrow().clone();
+            record(&self.running, &config, verb, detail, reason).await;
         }
     }
 
@@ -249,11 +250,6 @@ impl Reloader {
         let gone = names.filter(|name| sinks.iter().all(|(options, _)| options.name != **name));
         changes.extend(gone.map(|name| format!("sink {name} removed")));
         (sinks, changes)
-    }
-
-    async fn record(&self, verb: &str, detail: String, reason: String) {
-        let config = self.config.borrow().clone();
-        record(&self.running, &config, verb, detail, reason).await;
     }
 }
 

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use futures_util::FutureExt;
@@ -13,7 +13,7 @@ use futures_util::future::{OptionFuture, join_all};
 use postrider_adapter::{Kinds, OpenSource};
 use postrider_relay::{OnceReport, Relay, Remaining, Shared};
 use postrider_settings::Lookup;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
@@ -24,7 +24,7 @@ use crate::gauges::watch_progress;
 use crate::handle::RouteHandle;
 use crate::health::reach::SinkProbes;
 use crate::health::{self, discards, reports};
-use crate::local_metrics::{LocalMetrics, capture};
+use crate::local_metrics::capture;
 use crate::presence::confirm_changes;
 use crate::reload::{Reloader, find_request, record_start, watch_file};
 use crate::running::{RunningRelay, StartResult};
@@ -181,7 +181,6 @@ impl Route {
         };
         let (opened, relay, (presence, admitted)) = opened?;
         let running = RunningRelay::new(&relay, Arc::new(opened), config.route());
-        let presence = Arc::new(Mutex::new(presence));
         let mut tasks = JoinSet::new();
         tasks.spawn(confirm_changes(Arc::clone(&presence), relay.status()));
         log_start(&config, &running, admitted.before, &mut tasks).await;
@@ -220,7 +219,6 @@ impl Route {
             return Ok(());
         };
         let (presence, admitted) = admitted?;
-        let presence = Arc::new(Mutex::new(presence));
         let running = RunningRelay::new(&relay, Arc::new(opened), config.route());
         started.send_modify(|started| *started = Ok(running.clone()));
         let mut tasks = JoinSet::new();
@@ -236,7 +234,10 @@ impl Route {
             let config = current.subscribe();
             let share = reports::share(running.clone(), probes, config, idle_poll, stop.clone());
             sharing.spawn(share.in_current_span());
-            watch_health(route, &running, (idle_poll, metrics.clone()), &mut tasks);
+            tasks.spawn(discards::share(running.clone(), current.borrow().group.clone()));
+            tasks.spawn(health::watch_setups(route.clone(), running.clone()));
+            tasks.spawn(health::watch_source(running.clone(), idle_poll));
+            tasks.spawn(capture(metrics.clone(), health::export(route, running.clone()).boxed()));
         }
         // If reading the controls fails, an old request looks new and causes one needless reload.
         let controls = running.opened.store.read_controls().await.unwrap_or_default();
@@ -256,12 +257,7 @@ impl Route {
         let reloader =
             Reloader { running, config: current, options, handle, sinks, observer, presence: own };
         tasks.spawn(capture(metrics, reloader.run(reload, handled).boxed()).in_current_span());
-        let result = if is_member {
-            relay.run(stop.clone()).await.context("deliver events")
-        } else {
-            run_relay(relay, stop.clone()).await
-        };
-        stop.cancel();
+        let result = run_relay(relay, &stop, is_member).await;
         feed.join_all().await;
         sharing.join_all().await;
         tasks.shutdown().await;
@@ -284,19 +280,6 @@ async fn start_feed(
         feed.spawn(listener.serve(server, stop.clone()));
     }
     Ok(feed)
-}
-
-/// Starts the tasks that keep a route's health up to date.
-fn watch_health(
-    route: RouteHandle,
-    running: &RunningRelay,
-    (idle_poll, metrics): (Duration, Option<Arc<LocalMetrics>>),
-    tasks: &mut JoinSet<()>,
-) {
-    tasks.spawn(discards::share(running.clone(), route.config.borrow().group.clone()));
-    tasks.spawn(health::watch_setups(route.clone(), running.clone()));
-    tasks.spawn(health::watch_source(running.clone(), idle_poll));
-    tasks.spawn(capture(metrics, health::export(route, running.clone()).boxed()));
 }
 
 /// Runs routes until `stop` completes. The routes share one thread for their leases, and their
@@ -353,16 +336,16 @@ fn log_report(report: &OnceReport) {
     tracing::warn!(event = "run_incomplete", published, reason, "some events are not delivered");
 }
 
-/// Runs the relay until it has drained, and logs how long that took.
-async fn run_relay(relay: Relay, stop: CancellationToken) -> Result<()> {
+/// Runs the relay until it has drained, and then cancels `stop`. Logs how long the drain took,
+/// unless the relay is a member's, which stops at each sleep.
+async fn run_relay(relay: Relay, stop: &CancellationToken, is_member: bool) -> Result<()> {
     let status = relay.status();
-    let mut asked_to_stop = JoinSet::new();
-    let stopped = stop.clone().cancelled_owned();
-    asked_to_stop.spawn(stopped.map(|()| std::time::Instant::now()));
-    relay.run(stop).await.context("deliver events")?;
-    let asked_at = asked_to_stop.try_join_next().and_then(Result::ok);
-    let took = asked_at.map(|at| at.elapsed()).unwrap_or_default();
-    let published: u64 = status.snapshot().sinks.iter().map(|sink| sink.published).sum();
-    tracing::info!(event = "relay_stopped", ?took, published, "drained and stopped");
-    Ok(())
+    let run = relay.run(stop.clone()).inspect(|_| stop.cancel());
+    let (result, asked_at) = tokio::join!(run, stop.cancelled().map(|()| Instant::now()));
+    if result.is_ok() && !is_member {
+        let published: u64 = status.snapshot().sinks.iter().map(|sink| sink.published).sum();
+        let took = asked_at.elapsed();
+        tracing::info!(event = "relay_stopped", ?took, published, "drained and stopped");
+    }
+    result.context("deliver events")
 }

@@ -24,7 +24,7 @@ use crate::history_format::{REFUSED, format_detail};
 use crate::local_metrics::LocalMetrics;
 use crate::owner;
 use crate::plan::Plan;
-use crate::presence::Presence;
+use crate::presence::{Presence, SharedPresence};
 use crate::running::RunningRelay;
 
 /// How long delivery waits for the first lines of the log.
@@ -88,21 +88,13 @@ pub trait Observer: Send + Sync {
 
 impl Observer for () {}
 
-/// Opens the source of an initialised outbox.
+/// Opens the source of an initialised outbox. A named route or a member cannot open an outbox that
+/// another route or member owns.
 ///
 /// # Errors
 /// When the source cannot be used. The error is marked as [`NotReady`].
 pub async fn open(config: &Config) -> Result<OpenSource> {
-    open_with(config, SchemaOnOpen::Require).await
-}
-
-/// Opens the source. A named route or a member cannot open an outbox that another route or member
-/// owns.
-///
-/// # Errors
-/// When the source cannot be used. The error is marked as [`NotReady`].
-pub async fn open_with(config: &Config, schema: SchemaOnOpen) -> Result<OpenSource> {
-    let opened = open_unchecked(config, schema).await?;
+    let opened = open_unchecked(config, SchemaOnOpen::Require).await?;
     if config.route().is_some() {
         let checked = owner::check(&opened, config).await;
         checked.with_context(|| NotReady(format!("use {}", opened.shown)))?;
@@ -203,7 +195,7 @@ pub(crate) async fn wait_for_admission(
     config: &Config,
     (options, relay): (&RouteOptions, &RelayId),
     report: &(dyn Fn(Notice) + Sync),
-) -> Result<(Presence, Admitted)> {
+) -> Result<(SharedPresence, Admitted)> {
     let mut presence = Presence::new(&opened.store, relay, &config.group);
     presence.is_member = options.is_member;
     let mut retry = Retry::new("database access", OPEN_BACKOFF);
@@ -212,7 +204,7 @@ pub(crate) async fn wait_for_admission(
         let error = match admit(opened, config, &mut presence).await {
             Ok(admitted) => {
                 retry.record_success();
-                return Ok((presence, admitted));
+                return Ok((Arc::new(presence.into()), admitted));
             }
             Err(error) => error,
         };

@@ -181,7 +181,7 @@ impl Scratch {
     /// When the server refuses.
     pub(super) async fn create(&self) -> Result<()> {
         if self.server != Server::Cosmos {
-            let opened = postrider_host::open_with(&self.config, SchemaOnOpen::Migrate).await;
+            let opened = postrider_host::open_unchecked(&self.config, SchemaOnOpen::Migrate).await;
             opened.with_context(|| {
                 NotReady(format!("create {}; use a login that may do so", self.describe()))
             })?;

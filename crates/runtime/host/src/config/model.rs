@@ -106,7 +106,9 @@ impl<A: ?Sized> Clone for AdapterSection<A> {
 impl Config {
     /// Connects to the source, checks or migrates its tables, and finds this file's sinks there.
     pub async fn open(&self, schema: SchemaOnOpen) -> Result<OpenSource, Error> {
-        let opened = self.source.open(schema).await?.with_names();
+        let AdapterSection { adapter, section, .. } = &self.source;
+        let (clock, shown) = (Arc::new(SystemClock), adapter.describe(section));
+        let opened = adapter.open(Opening { section, schema, clock, shown }).await?.with_names();
         let wanted = match opened.store.read_wanted().await {
             Err(error) if error.is_retryable() => return Err(error),
             // A reader's login may not read the record, and the doctor must open a damaged one.
@@ -120,12 +122,6 @@ impl Config {
 }
 
 impl AdapterSection<dyn SourceAdapter> {
-    async fn open(&self, schema: SchemaOnOpen) -> Result<OpenSource, Error> {
-        let Self { adapter, section, .. } = self;
-        let shown = adapter.describe(section);
-        adapter.open(Opening { section, schema, clock: Arc::new(SystemClock), shown }).await
-    }
-
     /// Returns a hash that is equal for sources on the same outbox. Returns `None` if an `env:` or
     /// `file:` value was not looked up.
     pub(crate) fn identify(&self) -> Option<u64> {
