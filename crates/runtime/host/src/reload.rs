@@ -19,7 +19,7 @@ use crate::history_format::{
     RELOAD_FAILED, RELOADED_PARTLY, RelaySetup, STARTED, format_detail, has_same_tables,
 };
 pub use crate::history_format::{RELOADED, format_request_reason};
-use crate::plan::Plan;
+use crate::plan::{Plan, Stage};
 use crate::presence::{Presence, SharedPresence};
 use crate::running::RunningRelay;
 use crate::start::{Observer, RouteOptions};
@@ -175,7 +175,7 @@ impl Reloader {
         status.refresh_controls();
         let mut plan = None;
         if before != after {
-            let reading = Plan::read_changes(opened, new, recorded);
+            let reading = Plan::compare(opened, new, recorded, Stage::Applying);
             plan = tokio::time::timeout(PLAN_TIMEOUT, reading).await.ok().and_then(Result::ok);
         }
         self.handle.replace(sinks).await?;

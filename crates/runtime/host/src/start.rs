@@ -23,7 +23,7 @@ use crate::health::{reach, shorten_advice};
 use crate::history_format::{REFUSED, format_detail};
 use crate::local_metrics::LocalMetrics;
 use crate::owner;
-use crate::plan::Plan;
+use crate::plan::{Plan, Stage};
 use crate::presence::{Presence, SharedPresence};
 use crate::running::RunningRelay;
 
@@ -137,7 +137,7 @@ pub(crate) async fn log_start(
 
 async fn log_findings(config: Config, relay: RunningRelay, before: Option<Vec<SinkMark>>) {
     let opened = &relay.opened;
-    match Plan::read_changes(opened, &config, before).await {
+    match Plan::compare(opened, &config, before, Stage::Applying).await {
         Ok(plan) => {
             plan.log();
             relay.setups.send_replace(Arc::new(plan.setups));

@@ -31,10 +31,10 @@ const RELAY_COUNT_TIME: Duration = Duration::from_millis(500);
 
 /// Who makes a plan.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Stage {
-    /// A person, who can still keep the file from being deployed.
-    Before,
-    /// A relay that applies the file now.
+pub(crate) enum Stage {
+    /// A person, who can still keep the file from being deployed, and lets one count take so long.
+    Before(Duration),
+    /// A relay that applies the file now. It counts only for the sinks that have no checkpoint.
     Applying,
 }
 
@@ -88,7 +88,7 @@ impl Plan {
         let wanted = opened.store.read_wanted().await?;
         let sinks = wanted.bind(config.mark_sinks());
         let before = list_recorded(&wanted, &config.group, &sinks);
-        let mut plan = Self::compare(opened, config, before, count_time, Stage::Before).await?;
+        let mut plan = Self::compare(opened, config, before, Stage::Before(count_time)).await?;
         let comparison = Comparison { config, sinks: &sinks, setups: &plan.setups };
         if plan.warnings.iter().all(|notice| notice.code != Some(codes::SINK_RENAMED)) {
             plan.warnings.extend(comparison.find_rename(opened).await?);
@@ -99,24 +99,17 @@ impl Plan {
         Ok(plan)
     }
 
-    /// Plans quickly, and counts only for the sinks that have no checkpoint. `before` has the
-    /// sinks that were recorded before the file's admission.
-    pub(crate) async fn read_changes(
+    /// Compares the file with the sinks that were recorded `before` its admission.
+    pub(crate) async fn compare(
         opened: &OpenSource,
         config: &Config,
         before: Option<Vec<SinkMark>>,
-    ) -> Result<Self> {
-        Self::compare(opened, config, before, RELAY_COUNT_TIME, Stage::Applying).await
-    }
-
-    async fn compare(
-        opened: &OpenSource,
-        config: &Config,
-        before: Option<Vec<SinkMark>>,
-        count_time: Duration,
         stage: Stage,
     ) -> Result<Self> {
-        let counts_all = stage == Stage::Before;
+        let (counts_all, count_time) = match stage {
+            Stage::Before(time) => (true, time),
+            Stage::Applying => (false, RELAY_COUNT_TIME),
+        };
         let setups = Setups::read(&opened.store, &config.group).await?;
         let mut rows = opened.store.checkpoints.progress().await?;
         // A reader is no sink under a former name, and `status` reports one that was removed.
@@ -145,7 +138,7 @@ impl Plan {
             }
             plan.sinks.push(one);
         }
-        if stage == Stage::Before {
+        if stage != Stage::Applying {
             plan.add_repeats(&config.mark_sinks(), &before.unwrap_or_default());
         }
         let sinks = plan.setups.wanted.bind(config.mark_sinks());
@@ -279,7 +272,7 @@ impl SinkPlan {
     ) -> Option<Notice> {
         let Self { name, dead_letters, .. } = self;
         let former = self.change.former_name()?;
-        let will = if stage == Stage::Before { "would" } else { "will" };
+        let will = if stage == Stage::Applying { "will" } else { "would" };
         let [again, skipped] = [self.again, self.skipped].map(|count| pluralise(count, "event"));
         let harm = match self.send {
             Some(_) if self.skipped > 0 => format!("never get the {skipped} that {former} awaits"),
