@@ -4,13 +4,13 @@
 //! Invariant: neither a fingerprint nor a description of a change depends on a password, a key or
 //! a URL's query. A URL's path enters only a short hash, from which no token can be recovered.
 
-use postrider_adapter::{STORED_KEYS, SourceAdapter};
+use postrider_adapter::STORED_KEYS;
 use postrider_core::{GroupName, SinkMark};
 use postrider_settings::{Section, Value};
 use sha2::{Digest, Sha256};
 
 use super::clients::add_files;
-use super::model::{AdapterSection, Config, SinkConfig};
+use super::model::{AdapterSection, Config, SinkConfig, SourceSection};
 use super::serve::ServeSettings;
 
 /// Returns the names of the settings whose values differ. Both sections must declare the same
@@ -83,10 +83,7 @@ impl Config {
 
     /// Returns the names of the `[source]` settings that have another value in `new`, which must be
     /// of the same kind.
-    pub(crate) fn list_source_changes(
-        &self,
-        new: &AdapterSection<dyn SourceAdapter>,
-    ) -> Vec<&'static str> {
+    pub(crate) fn list_source_changes(&self, new: &SourceSection) -> Vec<&'static str> {
         list_changed_keys(&self.source.section, &new.section)
     }
 

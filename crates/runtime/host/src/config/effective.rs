@@ -83,7 +83,7 @@ impl Config {
         all
     }
 
-    fn describe_kind<A: ?Sized>(&self, chosen: &AdapterSection<A>) -> Json {
+    fn describe_kind<A>(&self, chosen: &AdapterSection<A>) -> Json {
         let mut table = self.describe_section(&chosen.section, &chosen.nested);
         table[KIND] = chosen.kind.into();
         table

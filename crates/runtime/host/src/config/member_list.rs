@@ -263,7 +263,7 @@ fn describe_duplicate(name: &str, other: &str) -> Notice {
 
 impl FleetTemplate {
     fn identify(&self, member: &Member) -> Option<u64> {
-        self.configure_source(member).ok()?.identify()
+        self.configure_without_sinks(member).ok()?.source.identify()
     }
 
     /// Reads the list, and returns the configuration of one member.

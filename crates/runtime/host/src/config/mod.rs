@@ -44,6 +44,7 @@ pub use fleet_settings::FleetConfig;
 pub(crate) use member::{HIDDEN, MAX_NAME_BYTES, check_name};
 pub use member::{Member, summarize_problems};
 pub use member_list::MemberList;
+pub(crate) use model::SourceSection;
 pub use model::{AdapterSection, Config, OpenSink, SinkConfig};
 pub use parse::Requirement;
 pub use rules::is_rule_key;

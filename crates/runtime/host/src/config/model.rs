@@ -39,7 +39,7 @@ pub struct Config {
     /// The kinds of sources and sinks that the file may name.
     pub kinds: Kinds,
     /// `[source]`.
-    pub source: AdapterSection<dyn SourceAdapter>,
+    pub source: SourceSection,
     /// Each `[[sink]]`.
     pub sinks: Vec<SinkConfig>,
     /// `group` of `[relay]`, checked.
@@ -78,11 +78,12 @@ pub(super) enum Origin {
 }
 
 /// A section, and the adapter that its `kind` selects.
-pub struct AdapterSection<A: ?Sized + 'static> {
+#[derive(Clone)]
+pub struct AdapterSection<A> {
     /// The value of `kind`.
     pub kind: &'static str,
     /// The adapter of that kind.
-    pub adapter: &'static A,
+    pub adapter: A,
     /// The section's values, without `kind`.
     pub section: Section,
     /// Each table that is nested in the section, such as a `[[source.table]]`, with its location in
@@ -92,16 +93,8 @@ pub struct AdapterSection<A: ?Sized + 'static> {
     pub(super) varying: Vec<&'static str>,
 }
 
-impl<A: ?Sized> Clone for AdapterSection<A> {
-    fn clone(&self) -> Self {
-        Self {
-            section: self.section.clone(),
-            nested: self.nested.clone(),
-            varying: self.varying.clone(),
-            ..*self
-        }
-    }
-}
+pub(crate) type SourceSection = AdapterSection<&'static dyn SourceAdapter>;
+pub(super) type SinkSection = AdapterSection<&'static dyn SinkAdapter>;
 
 impl Config {
     /// Connects to the source, checks or migrates its tables, and finds this file's sinks there.
@@ -121,7 +114,7 @@ impl Config {
     }
 }
 
-impl AdapterSection<dyn SourceAdapter> {
+impl SourceSection {
     /// Returns a hash that is equal for sources on the same outbox. Returns `None` if an `env:` or
     /// `file:` value was not looked up.
     pub(crate) fn identify(&self) -> Option<u64> {
@@ -161,7 +154,7 @@ pub struct SinkConfig {
     /// The relay's options for the sink.
     pub options: SinkOptions,
     /// The sink's kind and its settings.
-    pub chosen: AdapterSection<dyn SinkAdapter>,
+    pub chosen: SinkSection,
 }
 
 impl SinkConfig {
@@ -383,8 +376,8 @@ impl Config {
 /// The sections that the parser could read.
 pub(super) struct ParsedSections {
     pub(super) kinds: Kinds,
-    pub(super) source: Option<AdapterSection<dyn SourceAdapter>>,
-    pub(super) sinks: Vec<AdapterSection<dyn SinkAdapter>>,
+    pub(super) source: Option<SourceSection>,
+    pub(super) sinks: Vec<SinkSection>,
     /// The sections that have no `kind`, in the order of `list_fixed_sections`.
     pub(super) fixed: [Section; 4],
     /// `[serve]`, followed by its readers. Empty if the file has no `[serve]`.
@@ -527,7 +520,7 @@ fn read_trace(reader: &mut Reader<'_>, section: &Section) -> TraceConfig {
 
 fn read_sink(
     reader: &mut Reader<'_>,
-    chosen: &AdapterSection<dyn SinkAdapter>,
+    chosen: &SinkSection,
     earlier: &[SinkConfig],
 ) -> Option<SinkOptions> {
     let section = &chosen.section;

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use postrider_adapter::{Adapter, Kind, Kinds, SinkAdapter, SourceAdapter};
+use postrider_adapter::{Adapter, Kind, Kinds};
 use postrider_core::Notice;
 use postrider_serve::ReaderConfig;
 use postrider_settings::{
@@ -15,7 +15,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::filling::{Filler, set_own_value};
 use super::member::{Member, SOURCE_KEYS};
-use super::model::{self, AdapterSection, Config, ParsedSections};
+use super::model::{self, AdapterSection, Config, ParsedSections, SinkSection, SourceSection};
 use super::sections::{DeliveryConfig, KIND, list_fixed_sections};
 use super::{serve, weak};
 
@@ -304,7 +304,7 @@ impl<'a> Document<'a> {
         self.read_section(name, place, &table.unwrap_or_default(), keys)
     }
 
-    fn read_source(&mut self) -> Option<AdapterSection<dyn SourceAdapter>> {
+    fn read_source(&mut self) -> Option<SourceSection> {
         let [name, header] = self.role.name_section("source");
         let Some((place, value)) = self.take("source") else {
             let text = advise("is missing", format!("add [{header}] with `kind` and `url`"));
@@ -334,7 +334,7 @@ impl<'a> Document<'a> {
     }
 
     /// Reads each sink with the lookup `tried`, if that finds no problem, or else as usual.
-    fn read_sinks(&mut self, tried: Option<Lookup>) -> Vec<AdapterSection<dyn SinkAdapter>> {
+    fn read_sinks(&mut self, tried: Option<Lookup>) -> Vec<SinkSection> {
         let Some((place, value)) = self.take("sink") else { return Vec::new() };
         let [name, header] = self.role.name_section("sink");
         let header = format!("[[{header}]]");
@@ -363,7 +363,7 @@ impl<'a> Document<'a> {
         place: Place,
         table: DeTable<'_>,
         lookup: Lookup,
-    ) -> Option<AdapterSection<dyn SinkAdapter>> {
+    ) -> Option<SinkSection> {
         let (problems, weak) = (self.reader.problems.len(), self.weak.len());
         let usual = std::mem::replace(&mut self.reader.lookup, lookup);
         let sink = self.read_kind(name, place, table, self.kinds.sinks, DeliveryConfig::keys());
@@ -412,7 +412,7 @@ impl<'a> Document<'a> {
         mut table: DeTable<'_>,
         kinds: &[Kind<A>],
         mut keys: Vec<&'static Key>,
-    ) -> Option<AdapterSection<A>> {
+    ) -> Option<AdapterSection<&'static A>> {
         let (kind, adapter) = find_kind(&mut self.reader, name, place, &table, kinds)?;
         table.remove(KIND);
         keys.extend(adapter.keys());

@@ -54,10 +54,7 @@ fn lift_route(file: &mut Table, name: Option<&str>) -> Option<()> {
     file.remove("name").map(drop)
 }
 
-fn write_varying<A: ?Sized>(
-    chosen: &AdapterSection<A>,
-    table: Option<&mut Toml>,
-) -> Result<(), Problem> {
+fn write_varying<A>(chosen: &AdapterSection<A>, table: Option<&mut Toml>) -> Result<(), Problem> {
     let Some(table) = table.and_then(Toml::as_table_mut) else { return Ok(()) };
     let values = chosen.section.list_values();
     for (key, value) in values.filter(|(key, _)| chosen.varying.contains(&key.name)) {

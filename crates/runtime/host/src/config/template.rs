@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use postrider_adapter::fleet_codes::FLEET_START;
-use postrider_adapter::{Kinds, SourceAdapter, describe_if_public};
+use postrider_adapter::{Kinds, describe_if_public};
 use postrider_core::{Notice, StartFrom, codes};
 use postrider_settings::{
     Lookup, Problem, Problems, Reader, Section, Settings, advise, has_reference,
@@ -138,15 +138,9 @@ impl FleetTemplate {
         Ok(config)
     }
 
-    /// Returns the source of one member.
-    ///
-    /// # Errors
-    /// As [`configure`](Self::configure).
-    pub(crate) fn configure_source(
-        &self,
-        member: &Member,
-    ) -> Result<AdapterSection<dyn SourceAdapter>, Problems> {
-        Ok(self.parse_member(member, Requirement::Source, &["sink", "relay"])?.source)
+    /// Works like [`configure`](Self::configure), but reads only the member's source.
+    pub(crate) fn configure_without_sinks(&self, member: &Member) -> Result<Config, Problems> {
+        self.parse_member(member, Requirement::Source, &["sink", "relay"])
     }
 
     fn parse_member(

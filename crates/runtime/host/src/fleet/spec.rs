@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use postrider_adapter::{SourceAdapter, fleet_codes};
+use postrider_adapter::fleet_codes;
 use postrider_core::Notice;
+use postrider_settings::Problems;
 
 use super::schedule::{Limits, Server};
-use crate::config::{AdapterSection, Config, FleetTemplate, HIDDEN, Member, summarize_problems};
-
-pub(super) type SourceSection = AdapterSection<dyn SourceAdapter>;
+use crate::config::{Config, FleetTemplate, HIDDEN, Member, SourceSection, summarize_problems};
 
 /// All that is needed to build the configuration of one route or member.
 #[derive(Clone)]
@@ -46,31 +45,23 @@ impl Roster {
 impl Spec {
     /// Builds the configuration. A member's secrets are read again at each call.
     pub(super) fn configure(&self) -> Result<Config, Notice> {
-        match self {
-            Self::Route(config) => Ok(Config::clone(config)),
-            Self::Member(fleet, member, _) => {
-                let config = fleet.configure(member).map_err(|all| summarize_problems(&all))?;
-                self.check_outbox(fleet, &config.source).map(|()| config)
-            }
-        }
+        self.build(FleetTemplate::configure)
     }
 
     pub(super) fn configure_source(&self) -> Result<SourceSection, Notice> {
-        match self {
-            Self::Route(config) => Ok(config.source.clone()),
-            Self::Member(fleet, member, _) => {
-                let source =
-                    fleet.configure_source(member).map_err(|all| summarize_problems(&all))?;
-                self.check_outbox(fleet, &source).map(|()| source)
-            }
-        }
+        Ok(self.build(FleetTemplate::configure_without_sinks)?.source)
     }
 
     /// Fails if a rewritten secret has changed the member's address. The new outbox may be another
     /// member's, and only the next read of the list can check that.
-    fn check_outbox(&self, fleet: &FleetTemplate, source: &SourceSection) -> Result<(), Notice> {
-        if source.identify() == self.address().hash {
-            return Ok(());
+    fn build(
+        &self,
+        configure: fn(&FleetTemplate, &Member) -> Result<Config, Problems>,
+    ) -> Result<Config, Notice> {
+        let Self::Member(fleet, member, address) = self else { return Ok(self.template().clone()) };
+        let config = configure(fleet, member).map_err(|all| summarize_problems(&all))?;
+        if config.source.identify() == address.hash {
+            return Ok(config);
         }
         fleet.has_moved_member.store(true, Ordering::Relaxed);
         let text = "its secret now names another database; it waits until the list is read again";
@@ -119,7 +110,7 @@ impl Spec {
     /// the limits can never provide that many.
     pub(super) fn measure_need(
         &self,
-        AdapterSection { kind, adapter, section, .. }: &SourceSection,
+        SourceSection { kind, adapter, section, .. }: &SourceSection,
         limits: &Limits,
     ) -> Result<(Server, usize), Notice> {
         let need = adapter.count_connections(section, self.template().sinks.len());
