@@ -15,7 +15,7 @@ use postrider_core::{Code, ConsumerName, Error, GroupName, Notice, SchemaOnOpen,
 use postrider_relay::{SinkOptions, SystemClock};
 use postrider_settings::units::{format_duration, to_millis};
 use postrider_settings::{
-    Problem, Problems, Reader, Section, Settings, SinkContext, Value, advise,
+    Place, Problem, Problems, Reader, Section, Settings, SinkContext, Value, advise,
 };
 use postrider_transport::check_plain_text;
 
@@ -383,6 +383,7 @@ pub(super) struct ParsedSections {
     /// `[serve]`, followed by its readers. Empty if the file has no `[serve]`.
     pub(super) serve: Vec<Section>,
     pub(super) weak: Vec<Notice>,
+    pub(super) references: BTreeSet<usize>,
 }
 
 /// Builds a configuration, and reports each broken rule to `reader`. Returns `None` only after a
@@ -424,7 +425,7 @@ pub(super) fn build(
         trace,
         fixed: parts.fixed,
         serve,
-        references: BTreeSet::new(),
+        references: parts.references,
         weak: parts.weak,
         origin: Origin::File,
         shares_clients: false,
@@ -473,18 +474,21 @@ fn set_relay_defaults(parts: &mut ParsedSections) {
     let [relay, ..] = &mut parts.fixed;
     // A rarer checkpoint would not fit into a very short lease, and the file would be refused.
     let is_short = RelayConfig::read(relay).lease_ttl < Duration::from_secs(2);
-    for key in
-        RelayConfig::keys().into_iter().filter(|it| !is_short || it.name != "checkpoint_every")
-    {
-        let mut defaults = source.adapter.list_relay_defaults().iter();
-        if let Some((_, text)) = defaults.find(|(name, _)| *name == key.name)
-            && let Some(place) = source.section.place
-            && relay.place_of(key.name).is_none()
-            && !relay.unresolved.contains(&key.name)
+    for &(key, text) in source.adapter.list_relay_defaults() {
+        if let Some(place) = source.section.place
+            && !(is_short && key == "checkpoint_every")
+            && !relay.unresolved.contains(&key)
         {
-            let done = relay.set(key, (*text).to_owned().into(), place);
-            done.expect("a kind's default fits its key");
+            set_default(relay, key, text.to_owned(), place);
         }
+    }
+}
+
+/// Gives a setting a default of the source's kind, which is at `place`, unless the file sets it.
+pub(super) fn set_default(section: &mut Section, name: &str, text: String, place: Place) {
+    let key = section.list_values().map(|(key, _)| key).find(|key| key.name == name);
+    if let Some(key) = key.filter(|_| section.place_of(name).is_none()) {
+        section.set(key, text.into(), place).expect("a kind's default fits its key");
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Invariant: reading continues after a problem, so that all problems are reported at once.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use postrider_adapter::{Adapter, Kind, Kinds};
@@ -11,6 +12,7 @@ use postrider_settings::{
     Key, Lookup, Place, Problem, Problems, Reader, Section, Settings, Shape, advise, describe_type,
     find_choice, has_reference, nearest, suggest,
 };
+use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::filling::{Filler, set_own_value};
@@ -109,20 +111,19 @@ impl<'a> Input<'a> {
             document.read_fixed(name, keys)
         });
         document.reader.lookup = for_relay;
-        let serve = document.read_serve();
+        let serve = document.read_serve().unwrap_or_default();
         document.reader.lookup =
             if requirement == Requirement::Serve { Lookup::Leave } else { for_relay };
         let tried = (requirement == Requirement::SourceAndReadableSinks).then_some(lookup);
         let sinks = document.read_sinks(tried);
         document.report_unknown_sections();
         let Document { mut reader, weak, references, .. } = document;
-        let sections = ParsedSections { kinds, source, sinks, fixed, serve, weak };
+        let sections = ParsedSections { kinds, source, sinks, fixed, serve, weak, references };
         let config = model::build(sections, file, &mut reader);
         reader.check()?;
         // The adapter's own rules run only after all values have parsed, because an adapter would
         // mistake a refused value for a missing one.
-        let mut config = config.expect("a part is only missing after a problem was reported");
-        config.references = references.into_iter().collect();
+        let config = config.expect("a part is only missing after a problem was reported");
         if !matches!(role, Role::Template) {
             config.check_source(&mut reader);
         }
@@ -200,18 +201,16 @@ fn suggest_kind(given: &str, built: &[&str]) -> String {
 }
 
 /// Returns the name and the adapter of a section's kind, or reports why it has none.
-pub(super) fn find_kind<A: ?Sized>(
+fn find_kind<A: ?Sized>(
     reader: &mut Reader<'_>,
-    name: &str,
-    place: Place,
-    table: &DeTable<'_>,
+    table: &Table<'_>,
     kinds: &[Kind<A>],
 ) -> Option<(&'static str, &'static A)> {
     let built = kinds.iter().filter(|kind| kind.adapter.is_some());
     let built: Vec<_> = built.map(|kind| kind.name).collect();
     let names = format!("\"{}\"", built.join("\" or \""));
     let find = |given: &str| kinds.iter().find(|kind| find_choice(given, [kind.name]).is_some());
-    let value = table.get(KIND);
+    let value = table.entries.get(KIND);
     let text = match value.map(|value| value.get_ref()) {
         None => advise("is missing", format!("set kind = {names}")),
         Some(DeValue::String(given)) => match find(given) {
@@ -233,10 +232,22 @@ pub(super) fn find_kind<A: ?Sized>(
             advise(format!("found {}", describe_type(other)), format!("expected {names}"))
         }
     };
-    let place = value.map_or(place, |value| reader.place_of(value));
-    reader.report(place, &format!("{name}.{KIND}"), text);
+    let place = value.map_or(table.place, |value| reader.place_of(value));
+    reader.report(place, &format!("{}.{KIND}", table.name), text);
     None
 }
+
+/// A table of the file that has yet to be read.
+#[derive(Clone)]
+struct Table<'a> {
+    /// The name in messages, such as `sink[0]`.
+    name: String,
+    place: Place,
+    entries: DeTable<'a>,
+}
+
+/// A value of the file, with the span at which its problems are reported.
+type Item<'a> = Spanned<DeValue<'a>>;
 
 struct Document<'a> {
     kinds: Kinds,
@@ -248,40 +259,43 @@ struct Document<'a> {
     weak: Vec<Notice>,
     /// The line at which each value with `env:`, `file:` or `${NAME}` starts. In a list, the
     /// reference itself may be in a later line.
-    references: Vec<usize>,
+    references: BTreeSet<usize>,
 }
 
 impl<'a> Document<'a> {
-    fn take(&mut self, name: &str) -> Option<(Place, DeValue<'a>)> {
+    fn take(&mut self, name: &str) -> Option<Item<'a>> {
         let (key, value) = self.rest.remove_entry(name)?;
-        Some((self.reader.place_of(&key), value.into_inner()))
+        Some(Spanned::new(key.span(), value.into_inner()))
     }
 
-    fn expect_table(
-        &mut self,
-        name: &str,
-        place: Place,
-        value: DeValue<'a>,
-        header: &str,
-    ) -> Option<DeTable<'a>> {
-        if let DeValue::Table(table) = value {
-            return Some(table);
+    fn expect_table(&mut self, name: &str, item: Item<'a>, header: &str) -> Option<Table<'a>> {
+        let (place, value) = (self.reader.place_of(&item), item.into_inner());
+        if let DeValue::Table(entries) = value {
+            return Some(Table { name: name.to_owned(), place, entries });
         }
         let text = advise(format!("found {}", describe_type(&value)), format!("expected {header}"));
         self.reader.report(place, name, text);
         None
     }
 
-    fn read_section(
-        &mut self,
-        name: &str,
-        place: Place,
-        table: &DeTable<'_>,
-        keys: Vec<&'static Key>,
-    ) -> Section {
-        let section = self.reader.read_section(name, place, table, keys.clone());
-        self.weak.extend(weak::find_in_section(&section, table, &keys));
-        self.note_references(table);
+    /// Returns the tables of a list such as `[[sink]]`. `hint` ends the remedy if it is no list.
+    fn expect_tables(&mut self, list: &str, item: Item<'a>, hint: &str) -> Vec<Table<'a>> {
+        let [name, header] = self.role.name_section(list);
+        let (header, place) = (format!("[[{header}]]"), self.reader.place_of(&item));
+        let DeValue::Array(items) = item.into_inner() else {
+            let text = advise("must be a list of tables", format!("write {header}{hint}"));
+            self.reader.report(place, &name, text);
+            return Vec::new();
+        };
+        let expect = |(index, item)| self.expect_table(&format!("{name}[{index}]"), item, &header);
+        items.into_iter().enumerate().filter_map(expect).collect()
+    }
+
+    fn read_section(&mut self, table: &Table<'_>, keys: Vec<&'static Key>) -> Section {
+        let Table { name, place, entries } = table;
+        let section = self.reader.read_section(name, *place, entries, keys.clone());
+        self.weak.extend(weak::find_in_section(&section, entries, &keys));
+        self.note_references(entries);
         section
     }
 
@@ -289,138 +303,98 @@ impl<'a> Document<'a> {
         for value in table.values() {
             let mut items = value.get_ref().as_array().into_iter().flatten().chain([value]);
             if items.any(|item| item.get_ref().as_str().is_some_and(has_reference)) {
-                self.references.push(self.reader.place_of(value).line);
+                self.references.insert(self.reader.place_of(value).line);
             }
         }
     }
 
     fn read_fixed(&mut self, name: &str, keys: Vec<&'static Key>) -> Section {
-        let Some((place, value)) = self.take(name) else {
-            let mut section = self.read_section(name, Place::START, &DeTable::default(), keys);
-            section.place = None;
-            return section;
-        };
-        let table = self.expect_table(name, place, value, &format!("[{name}]"));
-        self.read_section(name, place, &table.unwrap_or_default(), keys)
+        let item = self.take(name);
+        let place = item.as_ref().map(|item| self.reader.place_of(item));
+        let table = item.and_then(|item| self.expect_table(name, item, &format!("[{name}]")));
+        let empty = Table { name: name.to_owned(), place: Place::START, entries: DeTable::new() };
+        let mut section = self.read_section(&table.unwrap_or(empty), keys);
+        section.place = place;
+        section
     }
 
     fn read_source(&mut self) -> Option<SourceSection> {
         let [name, header] = self.role.name_section("source");
-        let Some((place, value)) = self.take("source") else {
+        let Some(item) = self.take("source") else {
             let text = advise("is missing", format!("add [{header}] with `kind` and `url`"));
             self.reader.report(self.role.place(), &name, text);
             return None;
         };
-        let table = self.expect_table(&name, place, value, &format!("[{header}] once"))?;
-        let mut source = self.read_kind(&name, place, table, self.kinds.sources, Vec::new())?;
-        if matches!(self.role, Role::Single | Role::Route { .. }) {
-            return Some(source);
-        }
-        let AdapterSection { adapter, section, .. } = &mut source;
-        for key in adapter.keys() {
-            let default = adapter.list_member_defaults().iter().find(|it| it.0 == key.name);
-            if let Some((_, number)) = default
-                && section.place_of(key.name).is_none()
-            {
-                let done = section.set(key, number.to_string().into(), place);
-                done.expect("a kind's default fits its key");
+        let table = self.expect_table(&name, item, &format!("[{header}] once"))?;
+        let place = table.place;
+        let mut source = self.read_kind(table, self.kinds.sources, Vec::new())?;
+        if !matches!(self.role, Role::Single | Role::Route { .. }) {
+            for (key, number) in source.adapter.list_member_defaults() {
+                model::set_default(&mut source.section, key, number.to_string(), place);
             }
-            if let Role::Member(member) = self.role {
-                let done = set_own_value(section, key, member, self.reader.lookup);
+        }
+        if let Role::Member(member) = self.role {
+            for key in source.adapter.keys() {
+                let done = set_own_value(&mut source.section, key, member, self.reader.lookup);
                 self.reader.problems.extend(done.err());
             }
         }
         Some(source)
     }
 
-    /// Reads each sink with the lookup `tried`, if that finds no problem, or else as usual.
     fn read_sinks(&mut self, tried: Option<Lookup>) -> Vec<SinkSection> {
-        let Some((place, value)) = self.take("sink") else { return Vec::new() };
-        let [name, header] = self.role.name_section("sink");
-        let header = format!("[[{header}]]");
-        let DeValue::Array(list) = value else {
-            let text =
-                advise("must be a list of tables", format!("write {header} with double brackets"));
-            self.reader.report(place, &name, text);
-            return Vec::new();
-        };
-        let sinks = list.into_iter().enumerate().filter_map(|(index, item)| {
-            let name = format!("{name}[{index}]");
-            let place = self.reader.place_of(&item);
-            let table = self.expect_table(&name, place, item.into_inner(), &header)?;
-            let sink = tried.and_then(|lookup| self.try_sink(&name, place, table.clone(), lookup));
-            sink.or_else(|| {
-                self.read_kind(&name, place, table, self.kinds.sinks, DeliveryConfig::keys())
-            })
-        });
-        sinks.collect()
+        let Some(item) = self.take("sink") else { return Vec::new() };
+        let tables = self.expect_tables("sink", item, " with double brackets");
+        tables.into_iter().filter_map(|table| self.read_sink(table, tried)).collect()
     }
 
-    /// Reads a sink with another lookup. If the sink has a problem, nothing is reported.
-    fn try_sink(
-        &mut self,
-        name: &str,
-        place: Place,
-        table: DeTable<'_>,
-        lookup: Lookup,
-    ) -> Option<SinkSection> {
-        let (problems, weak) = (self.reader.problems.len(), self.weak.len());
-        let usual = std::mem::replace(&mut self.reader.lookup, lookup);
-        let sink = self.read_kind(name, place, table, self.kinds.sinks, DeliveryConfig::keys());
-        self.reader.lookup = usual;
-        if self.reader.problems.len() == problems {
-            return sink;
+    /// Reads a sink with the lookup `tried`, if that finds no problem, or else as usual.
+    fn read_sink(&mut self, table: Table<'_>, tried: Option<Lookup>) -> Option<SinkSection> {
+        if let Some(lookup) = tried {
+            let (problems, weak) = (self.reader.problems.len(), self.weak.len());
+            let usual = std::mem::replace(&mut self.reader.lookup, lookup);
+            let sink = self.read_sink(table.clone(), None);
+            self.reader.lookup = usual;
+            if self.reader.problems.len() == problems {
+                return sink;
+            }
+            self.reader.problems.truncate(problems);
+            self.weak.truncate(weak);
         }
-        self.reader.problems.truncate(problems);
-        self.weak.truncate(weak);
-        None
+        self.read_kind(table, self.kinds.sinks, DeliveryConfig::keys())
     }
 
-    /// Returns `[serve]`, followed by its readers. The list is empty if the file has no `[serve]`.
-    fn read_serve(&mut self) -> Vec<Section> {
-        let Some((place, value)) = self.take("serve") else { return Vec::new() };
+    /// Returns `[serve]`, followed by its readers, if the file has that section.
+    fn read_serve(&mut self) -> Option<Vec<Section>> {
         let [name, header] = self.role.name_section("serve");
-        let Some(mut table) = self.expect_table(&name, place, value, &format!("[{header}]")) else {
-            return Vec::new();
-        };
-        let readers = table.remove(serve::READER);
-        let mut sections = vec![self.read_section(&name, place, &table, serve::list_keys())];
-        let Some(readers) = readers else { return sections };
-        let place = self.reader.place_of(&readers);
-        let header = format!("[[{header}.reader]]");
-        let DeValue::Array(list) = readers.into_inner() else {
-            let text = advise("must be a list of tables", format!("write {header}"));
-            self.reader.report(place, &format!("{name}.reader"), text);
-            return sections;
-        };
-        for (index, item) in list.into_iter().enumerate() {
-            let name = format!("{name}.reader[{index}]");
-            let place = self.reader.place_of(&item);
-            let table = self.expect_table(&name, place, item.into_inner(), &header);
-            let keys = ReaderConfig::keys();
-            sections.extend(table.map(|table| self.read_section(&name, place, &table, keys)));
+        let item = self.take("serve")?;
+        let mut table = self.expect_table(&name, item, &format!("[{header}]"))?;
+        let readers = table.entries.remove(serve::READER);
+        let mut sections = vec![self.read_section(&table, serve::list_keys())];
+        if let Some(readers) = readers {
+            for table in self.expect_tables("serve.reader", readers, "") {
+                sections.push(self.read_section(&table, ReaderConfig::keys()));
+            }
         }
-        sections
+        Some(sections)
     }
 
     /// Reads a source or sink: the common settings in `keys`, and the settings of the adapter that
     /// its `kind` selects.
     fn read_kind<A: Adapter + ?Sized>(
         &mut self,
-        name: &str,
-        place: Place,
-        mut table: DeTable<'_>,
+        mut table: Table<'_>,
         kinds: &[Kind<A>],
         mut keys: Vec<&'static Key>,
     ) -> Option<AdapterSection<&'static A>> {
-        let (kind, adapter) = find_kind(&mut self.reader, name, place, &table, kinds)?;
-        table.remove(KIND);
+        let (kind, adapter) = find_kind(&mut self.reader, &table, kinds)?;
+        table.entries.remove(KIND);
         keys.extend(adapter.keys());
-        let nested = self.read_nested(name, &table, &keys);
+        let nested = self.read_nested(&table.name, &table.entries, &keys);
         let (section, varying) = match self.role {
-            Role::Template => self.read_template(name, place, table, keys, None),
-            Role::Member(member) => self.read_template(name, place, table, keys, Some(member)),
-            _ => (self.read_section(name, place, &table, keys), Vec::new()),
+            Role::Template => self.read_template(table, keys, None),
+            Role::Member(member) => self.read_template(table, keys, Some(member)),
+            _ => (self.read_section(&table, keys), Vec::new()),
         };
         Some(AdapterSection { kind, adapter, section, nested, varying })
     }
@@ -429,18 +403,17 @@ impl<'a> Document<'a> {
     /// the member.
     fn read_template(
         &mut self,
-        name: &str,
-        place: Place,
-        mut table: DeTable<'_>,
+        mut table: Table<'_>,
         keys: Vec<&'static Key>,
         member: Option<&Member>,
     ) -> (Section, Vec<&'static str>) {
+        let name = &table.name;
         let mut filler = Filler::new(member);
         // The settings whose values come from the member, or cannot be known without a member.
         let mut open = Vec::new();
         for key in &keys {
             let full = format!("{name}.{}", key.name);
-            let is_open = match table.get_mut(key.name) {
+            let is_open = match table.entries.get_mut(key.name) {
                 _ if member.is_some_and(|member| member.find(&full).is_some()) => true,
                 None => {
                     let may_come = name == "source" && SOURCE_KEYS.contains(&key.name);
@@ -457,12 +430,12 @@ impl<'a> Document<'a> {
                 },
             };
             if is_open {
-                table.remove(key.name);
+                table.entries.remove(key.name);
                 open.push(key.name);
             }
         }
         let earlier = self.reader.problems.len();
-        let mut section = self.read_section(name, place, &table, keys);
+        let mut section = self.read_section(&table, keys);
         let mut found = self.reader.problems.split_off(earlier);
         found.retain(|problem| open.iter().all(|key| problem.key != format!("{name}.{key}")));
         if member.is_some() {
