@@ -77,7 +77,7 @@ pub(super) fn load_file(
         // The selected route does not need the other routes' secrets, so try to load it alone. That
         // reads the file again, which a pipe does not allow.
         (Err(problems), Some(name)) if file.is_file() || !file.exists() => {
-            let route = configuration::load_route(KINDS, file, name, requirement, lookup);
+            let route = configuration::load(KINDS, file, Some(name), requirement, lookup);
             Ok(Deployment::Single(Box::new(route.map_err(|_| problems)?)))
         }
         (loaded, _) => select(loaded?, name),

@@ -39,7 +39,8 @@ pub(crate) fn list_numbers(receiver: &Receiver) -> Vec<u64> {
 /// Returns a function that appends the event of a number to the configured outbox.
 pub(crate) fn open_writer(home: &Home) -> impl Fn(u64) + Sync + use<> {
     let file = home.path("postrider.toml");
-    let config = config::load(KINDS, &file, Requirement::Source, Lookup::Resolve).expect("valid");
+    let config =
+        config::load(KINDS, &file, None, Requirement::Source, Lookup::Resolve).expect("valid");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let writer = runtime.block_on(config.source.adapter.open_writer(&config.source.section));
     let writer = writer.expect("opened");

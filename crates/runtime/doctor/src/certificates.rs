@@ -159,9 +159,14 @@ mod tests {
                 "QUJD".repeat(11)
             );
             std::fs::write(&file, text).expect("written");
-            let config =
-                load(postrider_kinds::KINDS, &file, Requirement::SourceAndSinks, Lookup::Resolve)
-                    .expect("usable");
+            let config = load(
+                postrider_kinds::KINDS,
+                &file,
+                None,
+                Requirement::SourceAndSinks,
+                Lookup::Resolve,
+            )
+            .expect("usable");
             let sink = &config.sinks[0].chosen;
             let public = sink.adapter.list_tls_endpoints(&sink.section).remove(0);
             let private = [TlsEndpoint { host: "127.0.0.1".into(), port: 1, ..public }];

@@ -138,7 +138,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("postrider.toml");
         std::fs::write(&file, "[source]\nkind = 'sqlite'\nurl = 'app.db'").unwrap();
-        let config = load(KINDS, &file, Requirement::Source, Lookup::Resolve).unwrap();
+        let config = load(KINDS, &file, None, Requirement::Source, Lookup::Resolve).unwrap();
         let store = config.open(SchemaOnOpen::Migrate).await.unwrap().store;
         let [mut writer, mut reader] =
             ["a", "b"].map(|relay| Bulletin::about(&store, &config.group, "test", relay));

@@ -61,7 +61,7 @@ impl Route {
     /// As [`new`](Self::new), and all problems of the file.
     pub fn load(kinds: Kinds, name: &str, file: impl AsRef<Path>) -> Result<Self> {
         let config =
-            config::load(kinds, file.as_ref(), Requirement::SourceAndSinks, Lookup::Resolve)?;
+            config::load(kinds, file.as_ref(), None, Requirement::SourceAndSinks, Lookup::Resolve)?;
         let name = Some(name.to_owned());
         Self::new(config, RouteOptions { name, wait: true, ..RouteOptions::default() })
     }

@@ -41,47 +41,28 @@ pub fn load_deployment(
     read(Input { kinds, text: "", file, requirement, lookup }, None)
 }
 
-/// Loads a file that has one route.
-///
-/// # Errors
-/// As [`load_deployment`], and when the file has `[[route]]` or `[fleet]`.
-pub fn load(
-    kinds: Kinds,
-    file: &Path,
-    requirement: Requirement,
-    lookup: Lookup,
-) -> Result<Config, Problems> {
-    let text = match load_deployment(kinds, file, requirement, lookup)? {
-        Deployment::Single(config) => return Ok(*config),
-        Deployment::Routes(_) => {
-            advise("the file has named routes", "choose one with --route NAME")
-        }
-        Deployment::Fleet(_) => {
-            advise("the file has a fleet", "choose a member with --member NAME")
-        }
-    };
-    Err(refuse_file(file, text))
-}
-
-/// Loads one `[[route]]`. The variables and files that other routes refer to need not exist.
+/// Loads the `[[route]]` with the name `route`, or without a name a file that has a single route.
+/// The variables and files that other routes refer to need not exist.
 ///
 /// # Errors
 /// As [`load_deployment`], and when the file has no such route.
-pub fn load_route(
+pub fn load(
     kinds: Kinds,
     file: &Path,
-    name: &str,
+    route: Option<&str>,
     requirement: Requirement,
     lookup: Lookup,
 ) -> Result<Config, Problems> {
-    let text = match read(Input { kinds, text: "", file, requirement, lookup }, Some(name))? {
-        Deployment::Routes(mut only) => return Ok(only.remove(0)),
-        Deployment::Single(_) => advise("the file has no [[route]]", "remove --route"),
-        Deployment::Fleet(_) => {
-            advise("the file has a fleet, and no [[route]]", "use --member NAME")
-        }
+    let input = Input { kinds, text: "", file, requirement, lookup };
+    let (problem, remedy) = match (read(input, route)?, route) {
+        (Deployment::Single(config), None) => return Ok(*config),
+        (Deployment::Routes(mut only), Some(_)) => return Ok(only.remove(0)),
+        (Deployment::Single(_), Some(_)) => ("has no [[route]]", "remove --route"),
+        (Deployment::Routes(_), None) => ("has named routes", "choose one with --route NAME"),
+        (Deployment::Fleet(_), None) => ("has a fleet", "choose a member with --member NAME"),
+        (Deployment::Fleet(_), Some(_)) => ("has a fleet, and no [[route]]", "use --member NAME"),
     };
-    Err(refuse_file(file, text))
+    Err(refuse_file(file, advise(format!("the file {problem}"), remedy)))
 }
 
 fn read(input: Input<'_>, only: Option<&str>) -> Result<Deployment, Problems> {
@@ -130,10 +111,8 @@ impl Config {
         let Self { kinds, file, .. } = self;
         let all = Requirement::SourceAndSinks;
         match &self.origin {
-            Origin::File => load(*kinds, file, all, Lookup::Resolve),
-            Origin::Route => {
-                load_route(*kinds, file, self.route().unwrap_or_default(), all, Lookup::Resolve)
-            }
+            Origin::File => load(*kinds, file, None, all, Lookup::Resolve),
+            Origin::Route => load(*kinds, file, self.route(), all, Lookup::Resolve),
             Origin::Member(member) => match load_deployment(*kinds, file, all, Lookup::Resolve)? {
                 Deployment::Fleet(fleet) => fleet.configure(member),
                 _ => Err(refuse_file(

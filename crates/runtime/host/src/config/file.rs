@@ -57,20 +57,16 @@ fn read_bounded(file: impl Read) -> std::io::Result<Vec<u8>> {
 }
 
 fn explain_unreadable(file: &Path, requirement: Requirement, error: &std::io::Error) -> Problems {
-    let text = match (error.kind(), requirement.is_source_enough()) {
-        (std::io::ErrorKind::NotFound, true) => advise(
-            "there is no such file",
-            "create it with postrider config new DATABASE DESTINATION, choose another file with \
-             --config, or give a SQLite database with --source",
-        ),
-        (std::io::ErrorKind::NotFound, false) => advise(
-            "there is no such file",
-            "create it with postrider config new DATABASE DESTINATION, or choose another file with \
-             --config",
-        ),
-        _ => describe_unreadable(error),
+    if error.kind() != std::io::ErrorKind::NotFound {
+        return refuse_file(file, describe_unreadable(error));
+    }
+    let others = if requirement.is_source_enough() {
+        "choose another file with --config, or give a SQLite database with --source"
+    } else {
+        "or choose another file with --config"
     };
-    refuse_file(file, text)
+    let remedy = format!("create it with postrider config new DATABASE DESTINATION, {others}");
+    refuse_file(file, advise("there is no such file", remedy))
 }
 
 /// Says why a file can't be read, with the remedy if the error has one.

@@ -38,7 +38,7 @@ use postrider_adapter::Kinds;
 use postrider_settings::{ENVIRONMENT, Lookup, Problem, Problems, find_choice};
 
 pub use admin::{AdminConfig, Listen, USUAL};
-pub use deployment::{Deployment, load, load_deployment, load_route};
+pub use deployment::{Deployment, load, load_deployment};
 pub use file::read_text;
 pub use fleet_settings::FleetConfig;
 pub(crate) use member::{HIDDEN, MAX_NAME_BYTES, check_name};

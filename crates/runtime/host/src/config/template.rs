@@ -238,33 +238,25 @@ fn find_plain_kind(kinds: Kinds, kind: &str) -> Option<&'static str> {
     names.find(|name| name.split('-').next() == Some(&family))
 }
 
-/// Gives `[fleet.control]` the members' kind of database, unless it has a kind.
-pub(super) fn add_kind<'a>(
-    mut control: Spanned<DeValue<'a>>,
-    file: &DeTable<'a>,
-    kinds: Kinds,
-) -> Spanned<DeValue<'a>> {
-    let span = control.span();
-    let of_members = file.get("source").and_then(|source| source.get_ref().get(KIND));
-    if let Some(kind) = of_members.and_then(|kind| find_plain_kind(kinds, kind.get_ref().as_str()?))
-        && let DeValue::Table(table) = control.get_mut()
-        && !table.contains_key(KIND)
-    {
-        let value = Spanned::new(span.clone(), DeValue::String(kind.into()));
-        table.insert(Spanned::new(span, KIND.into()), value);
-    }
-    control
-}
-
+/// Reads `[fleet.control]` as a source. Unless it has a kind, it gets the members' kind of
+/// database.
 fn parse_control<'a>(
     input: Input<'a>,
-    control: Spanned<DeValue<'a>>,
+    mut control: Spanned<DeValue<'a>>,
     file: &DeTable<'a>,
     reader: &mut Reader<'_>,
 ) -> Option<Config> {
+    let span = control.span();
+    let of_members = file.get("source").and_then(|it| it.get_ref().get(KIND)?.get_ref().as_str());
+    if let Some(kind) = of_members.and_then(|kind| find_plain_kind(input.kinds, kind))
+        && let DeValue::Table(own) = control.get_mut()
+        && !own.contains_key(KIND)
+    {
+        let value = Spanned::new(span.clone(), DeValue::String(kind.into()));
+        own.insert(Spanned::new(span.clone(), KIND.into()), value);
+    }
     let mut table = DeTable::default();
-    let name = Spanned::new(control.span(), "source".into());
-    table.insert(name, add_kind(control, file, input.kinds));
+    table.insert(Spanned::new(span, "source".into()), control);
     table.extend(file.get_key_value("relay").map(|(name, relay)| (name.clone(), relay.clone())));
     let input = Input { requirement: Requirement::Source, ..input };
     let config = collect_problems(input.parse_route(table, Role::Control), reader)?;

@@ -111,7 +111,7 @@ fn each_route_has_its_own_sections_and_the_shared_ones() {
 fn one_route_loads_without_the_secrets_of_the_others() {
     let home = Home::new();
     assert!(home.load(&ROUTES.replace("b.db", "file:absent")).is_err());
-    let load = |name| super::load_route(KINDS, &home.path("p.toml"), name, ALL, Lookup::Resolve);
+    let load = |name| super::load(KINDS, &home.path("p.toml"), Some(name), ALL, Lookup::Resolve);
     assert_eq!(load("a").expect("valid").route(), Some("a"));
     assert!(load("c").err().expect("unknown").to_string().contains("the file has a, b"));
 }
