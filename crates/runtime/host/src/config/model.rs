@@ -13,6 +13,7 @@ use postrider_adapter::{Kinds, OpenSource, Opening, SinkAdapter, SourceAdapter};
 use postrider_core::safety::{ACCEPT_KEY, check_accept};
 use postrider_core::{Code, ConsumerName, Error, GroupName, Notice, SchemaOnOpen, Sink, Step};
 use postrider_relay::{SinkOptions, SystemClock};
+use postrider_serve::ReaderConfig;
 use postrider_settings::units::{format_duration, to_millis};
 use postrider_settings::{
     Place, Problem, Problems, Reader, Section, Settings, SinkContext, Value, advise,
@@ -320,11 +321,30 @@ impl Config {
 
     /// Returns whether a sink or a reader of the feed has this consumer name.
     pub fn has_consumer(&self, name: &ConsumerName) -> bool {
-        self.sinks.iter().any(|sink| sink.options.name == *name) || self.has_reader(name)
+        self.find_options(name).is_some() || self.list_readers().contains(name)
     }
 
-    fn has_reader(&self, name: &ConsumerName) -> bool {
-        self.list_readers().contains(name)
+    /// Lists the consumers of the feed's readers that retention waits for.
+    pub fn list_readers(&self) -> Vec<ConsumerName> {
+        let readers = self.serve.iter().flat_map(|serve| &serve.feed.readers);
+        readers.filter_map(ReaderConfig::consumer).collect()
+    }
+
+    /// Returns whether a consumer is a reader of the feed, in this file or in another.
+    pub fn is_reader(&self, name: &ConsumerName) -> bool {
+        ReaderConfig::is_consumer(name) && self.find_options(name).is_none()
+    }
+
+    /// Returns whether this file shows that a consumer is no longer used. A file without `[serve]`
+    /// says nothing about readers, because `postrider serve` may have a file of its own.
+    pub(crate) fn is_stray(&self, name: &ConsumerName) -> bool {
+        if !self.is_reader(name) {
+            return !self.has_consumer(name);
+        }
+        let own = name.as_str().strip_prefix(ReaderConfig::CONSUMER_PREFIX);
+        // An empty name is an `env:` or `file:` value that was not looked up.
+        let may_be = |reader: &ReaderConfig| reader.name.is_empty() || own == Some(&*reader.name);
+        self.serve.as_ref().is_some_and(|serve| !serve.feed.readers.iter().any(may_be))
     }
 
     /// Finds the sinks that would share their checkpoints with a reader of the feed.
@@ -334,7 +354,8 @@ impl Config {
              events",
             "rename the reader",
         );
-        let shared = self.sinks.iter().filter(|sink| self.has_reader(&sink.options.name));
+        let readers = self.list_readers();
+        let shared = self.sinks.iter().filter(|sink| readers.contains(&sink.options.name));
         shared.map(|sink| sink.chosen.section.refuse("name", text.clone())).collect()
     }
 

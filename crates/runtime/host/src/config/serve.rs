@@ -6,12 +6,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use postrider_core::{ConsumerName, Error, Result};
+use postrider_core::{Error, Result};
 use postrider_serve::{ReaderConfig, ServeConfig};
 use postrider_settings::{Key, Reader, Section, Settings};
 
 use super::admin::{check_listener, check_plain_listener, trim_token};
-use super::model::Config;
 use super::typed::parse_listen;
 
 /// The name of the `[[serve.reader]]` tables within `[serve]`.
@@ -90,31 +89,6 @@ impl ServeSettings {
         }
         let unknown = SocketAddr::from(([127, 0, 0, 1], 0));
         Some(Self { address: address.unwrap_or(unknown), listener, feed, sections })
-    }
-}
-
-impl Config {
-    /// Lists the consumers of the feed's readers that retention waits for.
-    pub fn list_readers(&self) -> Vec<ConsumerName> {
-        let readers = self.serve.iter().flat_map(|serve| &serve.feed.readers);
-        readers.filter_map(ReaderConfig::consumer).collect()
-    }
-
-    /// Returns whether a consumer is a reader of the feed, in this file or in another.
-    pub fn is_reader(&self, name: &ConsumerName) -> bool {
-        ReaderConfig::is_consumer(name) && self.find_options(name).is_none()
-    }
-
-    /// Returns whether this file shows that a consumer is no longer used. A file without `[serve]`
-    /// says nothing about readers, because `postrider serve` may have a file of its own.
-    pub(crate) fn is_stray(&self, name: &ConsumerName) -> bool {
-        if !self.is_reader(name) {
-            return !self.has_consumer(name);
-        }
-        let own = name.as_str().strip_prefix(ReaderConfig::CONSUMER_PREFIX);
-        // An empty name is an `env:` or `file:` value that was not looked up.
-        let may_be = |reader: &ReaderConfig| reader.name.is_empty() || own == Some(&*reader.name);
-        self.serve.as_ref().is_some_and(|serve| !serve.feed.readers.iter().any(may_be))
     }
 }
 
