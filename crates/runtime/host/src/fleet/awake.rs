@@ -14,9 +14,10 @@ use postrider_core::{ActiveControl, Notice, codes};
 use postrider_relay::{Fault, RelayStatus, SinkSnapshot, SinkState};
 use tokio_util::sync::CancellationToken;
 
-use super::board::{Counts, Row};
+use super::board::Row;
 use super::recount::recount_awake;
 use super::schedule::Activity;
+use super::summary::Counts;
 use crate::error::to_notice;
 use crate::handle::RouteHandle;
 use crate::local_metrics::{LocalMetrics, capture};

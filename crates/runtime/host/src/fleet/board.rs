@@ -11,56 +11,13 @@ use postrider_core::{Clock, ConsumerName, Notice, RelayId, Timestamp, codes};
 use postrider_relay::{DeliveryLog, Slots, SystemClock};
 use tokio::time::Instant;
 
-use super::picture::{Peers, SharedReport};
 use super::spec::Spec;
+use super::summary::{Counts, MemberState, RelayFacts, Report};
 use crate::handle::RouteHandle;
 
-/// What a member is doing, worst first.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum MemberState {
-    /// The member's file or row is invalid, or its database or a sink fails.
-    Failing,
-    /// The member waits to be checked for work, or for free connections to run its relay.
-    #[default]
-    Waiting,
-    /// The member's relay runs.
-    Awake,
-    /// The member has nothing to do, and holds no lease.
-    Asleep,
-    /// The member is left to another relay: this relay does not hold the lease of the member's
-    /// slot, a set of members (see `slots` in `[fleet]`).
-    Elsewhere,
-}
-
-impl MemberState {
-    /// All states, worst first.
-    pub const ALL: [Self; 5] =
-        [Self::Failing, Self::Waiting, Self::Awake, Self::Asleep, Self::Elsewhere];
-
-    /// Returns the state's name in metrics and JSON.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Failing => "failing",
-            Self::Waiting => "waiting",
-            Self::Awake => "awake",
-            Self::Asleep => "asleep",
-            Self::Elsewhere => "elsewhere",
-        }
-    }
-}
-
-/// The counts from a member's database.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Counts {
-    /// The number of events beyond the checkpoints.
-    pub pending: u64,
-    /// The age of the oldest pending event. Relays share it in whole seconds.
-    pub lag: Duration,
-    /// Dead letters that are kept.
-    pub dead_letters: u64,
-    /// Pauses in force.
-    pub pauses: u64,
-}
+/// The age at which a failing member's counts are old. A running relay counts every 10 s, and a
+/// member backs off for 30 s by default.
+const COUNTS_OLD_AFTER: Duration = Duration::from_secs(35);
 
 /// One member or route at one moment.
 #[derive(Debug, Clone, Default)]
@@ -177,10 +134,51 @@ impl Row {
         self.show(MemberState::Elsewhere);
     }
 
+    /// Keeps this relay's figures as old ones, until the member's next relay reports its own.
+    pub(super) fn keep_last_report(&mut self) {
+        if self.counted_at.is_some() {
+            let report = Report { is_old: true, ..self.build_report() };
+            self.shared = Some(SharedReport { report, author: None, read_at: Instant::now() });
+            self.counted_at = None;
+        }
+    }
+
+    /// Returns the report of a member that this relay serves. Until this relay has read the
+    /// member's database, the counts are those of the member's former relay.
+    pub(super) fn build_report(&self) -> Report {
+        let MemberSnapshot { state, counts, .. } = self.snapshot;
+        let counts =
+            self.counted_at.map(|_| counts).or_else(|| self.shared.as_ref()?.report.counts);
+        let is_old = self.counted_at.map_or(counts.is_some(), |at| {
+            state == MemberState::Failing && SystemClock.now().since(at) > COUNTS_OLD_AFTER
+        });
+        let state = if state == MemberState::Elsewhere { MemberState::Waiting } else { state };
+        let code = self.snapshot.problem.as_ref().and_then(|problem| problem.code);
+        Report { state, code, counts, is_old, has_failing_sink: !self.failing_sinks.is_empty() }
+    }
+
     pub(super) fn take_snapshot(&self) -> MemberSnapshot {
         let labels = self.spec.as_ref().map(Spec::list_labels).unwrap_or_default();
         MemberSnapshot { labels, ..self.snapshot.clone() }
     }
+}
+
+/// The last report about a member from before this relay served it, or while it does not.
+pub(super) struct SharedReport {
+    pub(super) report: Report,
+    /// `None` for this relay's own last report.
+    pub(super) author: Option<RelayId>,
+    pub(super) read_at: Instant,
+}
+
+/// What this relay has learnt about the other relays.
+#[derive(Default)]
+pub(super) struct Peers {
+    /// The holder of each slot, as of the last read of the leases.
+    pub(super) holders: BTreeMap<u32, RelayId>,
+    pub(super) facts: BTreeMap<RelayId, (RelayFacts, Instant)>,
+    /// Events that the other relays have delivered since this relay first read their summaries.
+    pub(super) published: u64,
 }
 
 /// What a problem of the whole fleet concerns.

@@ -7,10 +7,11 @@ use std::time::Duration;
 use postrider_core::{Notice, codes};
 use tokio::sync::watch;
 
-use super::board::{Counts, MemberSnapshot, MemberState, Row};
+use super::board::{MemberSnapshot, Row};
 use super::context::{Context, Message};
 use super::picture::{MemberView, Picture};
 use super::spec::Spec;
+use super::summary::{Counts, MemberState};
 use crate::config::Config;
 use crate::error::to_notice;
 use crate::handle::RouteHandle;

@@ -25,7 +25,8 @@ use std::time::Duration;
 
 use metrics::{counter, gauge};
 
-use super::board::{Board, MemberState};
+use super::board::Board;
+use super::summary::MemberState;
 use crate::gauges::to_f64;
 use crate::local_metrics::Series;
 

@@ -41,7 +41,7 @@ use crate::config::Deployment;
 use crate::error::Usage;
 use crate::start::{Observer, RouteOptions};
 use board::Board;
-pub use board::{Counts, MemberSnapshot, MemberState};
+pub use board::MemberSnapshot;
 use context::{Context, Message};
 pub use handle::{FleetHandle, Visit};
 pub use orphaned_slots::SlotSearch;
@@ -49,7 +49,7 @@ pub use picture::{MemberView, Picture, RelayView};
 use roster::ConfigWatcher;
 use schedule::Limits;
 pub use size::describe_empty_list;
-pub use summary::RelayFacts;
+pub use summary::{Counts, MemberState, RelayFacts};
 use supervisor::Supervisor;
 
 /// The limits for a file with `[[route]]`. They are so high that routes never take turns, and

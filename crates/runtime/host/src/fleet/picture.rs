@@ -7,20 +7,16 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use postrider_core::{Clock, LeaseInfo, Notice, RelayId, codes};
-use postrider_relay::SystemClock;
+use postrider_core::{LeaseInfo, Notice, RelayId, codes};
 use tokio::time::Instant;
 
-use super::board::{Board, Counts, MemberSnapshot, MemberState, Row};
-use super::summary::{RelayFacts, Report, Summary, hash_names};
+use super::board::{Board, MemberSnapshot, Row, SharedReport};
+use super::summary::{Counts, MemberState, RelayFacts, Report, Summary, hash_names};
 use crate::build::describe_version;
 use crate::bulletin::describe_failure;
 
 /// The age at which a summary is old. Three rounds of reading have failed by then.
 const OLD_AFTER: Duration = Duration::from_secs(10);
-/// The age at which a failing member's counts are old. A running relay counts every 10 s, and a
-/// member backs off for 30 s by default.
-const COUNTS_OLD_AFTER: Duration = Duration::from_secs(35);
 /// How long a report may be old or absent before that needs attention. It is twice the 5 s that
 /// figures take to reach the other relays, so that a planned handover raises no alarm.
 const OVERDUE_AFTER: Duration = Duration::from_secs(10);
@@ -73,73 +69,23 @@ pub struct RelayView {
     pub is_old: bool,
 }
 
-/// The last report about a member from before this relay served it, or while it does not.
-pub(super) struct SharedReport {
-    report: Report,
-    /// `None` for this relay's own last report.
-    author: Option<RelayId>,
-    read_at: Instant,
-}
-
-/// What this relay has learnt about the other relays.
-#[derive(Default)]
-pub(super) struct Peers {
-    /// The holder of each slot, as of the last read of the leases.
-    holders: BTreeMap<u32, RelayId>,
-    facts: BTreeMap<RelayId, (RelayFacts, Instant)>,
-    /// Events that the other relays have delivered since this relay first read their summaries.
-    published: u64,
-}
-
-impl Peers {
+impl Board {
     pub(super) fn take_leases(&mut self, leases: Vec<LeaseInfo>) {
         let held = leases.into_iter().filter(|lease| !lease.remaining.is_zero());
-        self.holders =
+        self.peers.holders =
             held.filter_map(|one| Some((one.partition.to_numbers()?.0, one.holder))).collect();
     }
 
     fn take_facts(&mut self, relay: &RelayId, mut facts: RelayFacts, now: Instant) {
-        if let Some((known, _)) = self.facts.get(relay) {
+        let peers = &mut self.peers;
+        if let Some((known, _)) = peers.facts.get(relay) {
             // A read during the relay's write may return its previous summary.
             facts.published = facts.published.max(known.published);
-            self.published = self.published.saturating_add(facts.published - known.published);
+            peers.published = peers.published.saturating_add(facts.published - known.published);
         }
-        self.facts.insert(relay.clone(), (facts, now));
-    }
-}
-
-impl Row {
-    /// Returns the report of a member that this relay serves. Until this relay has read the
-    /// member's database, the counts are those of the member's former relay.
-    fn build_report(&self) -> Report {
-        let MemberSnapshot { state, counts, .. } = self.snapshot;
-        let counts =
-            self.counted_at.map(|_| counts).or_else(|| self.shared.as_ref()?.report.counts);
-        let is_old = self.counted_at.map_or(counts.is_some(), |at| {
-            state == MemberState::Failing && SystemClock.now().since(at) > COUNTS_OLD_AFTER
-        });
-        let state = if state == MemberState::Elsewhere { MemberState::Waiting } else { state };
-        let code = self.snapshot.problem.as_ref().and_then(|problem| problem.code);
-        Report { state, code, counts, is_old, has_failing_sink: !self.failing_sinks.is_empty() }
+        peers.facts.insert(relay.clone(), (facts, now));
     }
 
-    /// Returns a failure of a `[[route]]` on another relay. Every relay runs every such route.
-    fn find_peer_fault(&self) -> Option<Notice> {
-        let faults = self.route.as_ref()?.started.borrow().as_ref().ok()?.list_peer_reasons();
-        faults.into_iter().find(|it| !it.is_of_event()).map(|it| it.code.notice(it.text))
-    }
-
-    /// Keeps this relay's figures as old ones, until the member's next relay reports its own.
-    pub(super) fn keep_last_report(&mut self) {
-        if self.counted_at.is_some() {
-            let report = Report { is_old: true, ..self.build_report() };
-            self.shared = Some(SharedReport { report, author: None, read_at: Instant::now() });
-            self.counted_at = None;
-        }
-    }
-}
-
-impl Board {
     fn is_served_here(&self, row: &Row) -> bool {
         let slots = self.slots.as_ref().zip(row.snapshot.slot);
         slots.is_none_or(|(slots, slot)| slots.held.contains(&slot))
@@ -192,7 +138,7 @@ impl Board {
         }
         let mut is_complete = true;
         for (relay, summary) in summaries {
-            self.peers.take_facts(relay, summary.facts.clone(), now);
+            self.take_facts(relay, summary.facts.clone(), now);
             let names = by_holder.remove(&Some(relay.clone())).unwrap_or_default();
             // A relay with another list of members, or with other slots, may not serve a member
             // that its summary leaves out.
@@ -237,7 +183,7 @@ impl Board {
         let mut relay = self.relay.as_ref();
         let report = self.find_report(row);
         if self.is_served_here(row) {
-            problem = problem.or_else(|| row.find_peer_fault());
+            problem = problem.or_else(|| find_peer_fault(row));
         } else {
             relay = self.find_holder(row);
             if let Some(shared) = &row.shared
@@ -295,6 +241,12 @@ impl Board {
     }
 }
 
+/// Returns a failure of a `[[route]]` on another relay. Every relay runs every such route.
+fn find_peer_fault(row: &Row) -> Option<Notice> {
+    let faults = row.route.as_ref()?.started.borrow().as_ref().ok()?.list_peer_reasons();
+    faults.into_iter().find(|it| !it.is_of_event()).map(|it| it.code.notice(it.text))
+}
+
 fn is_outdated(report: Option<Report>) -> bool {
     report.is_none_or(|report| report.is_old)
 }
@@ -307,7 +259,7 @@ mod tests {
     fn old_figures_are_overdue_only_once_they_have_lasted_without_a_break() {
         let set_counted = |board: &mut Board, is_counted: bool| {
             let row = board.rows.entry("acme".to_owned()).or_default();
-            row.counted_at = Some(SystemClock.now());
+            row.counted_at = Some(postrider_core::Timestamp::default());
             if !is_counted {
                 row.keep_last_report();
             }

@@ -12,8 +12,8 @@ use std::time::Duration;
 use postrider_core::Control;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::board::MemberState;
 use super::handle::FleetHandle;
+use super::summary::MemberState;
 use crate::handle::RouteHandle;
 use crate::progress::sum_by_consumer;
 use crate::running::RunningRelay;

@@ -9,9 +9,8 @@ use postrider_core::{Backoff, Code, GroupName, Leases, RelayId, RelayStore, Resu
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::board::{Counts, MemberState};
 use super::context::Context;
-use super::summary::{Report, SUBJECT, format_summary, parse_summary};
+use super::summary::{Counts, MemberState, Report, SUBJECT, format_summary, parse_summary};
 use crate::bulletin::{Bulletin, ROUND, format_kind};
 
 /// How often a relay looks for changed figures, which it posts without waiting for the next round.
@@ -94,7 +93,7 @@ impl Participant {
         if !is_complete {
             let slots = leases.leases(&self.group).await?;
             let mut board = self.context.board();
-            board.peers.take_leases(slots);
+            board.take_leases(slots);
             board.take_summaries(&summaries);
         }
         Ok(())

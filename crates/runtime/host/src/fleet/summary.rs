@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use postrider_core::Code;
 
-use super::board::{Counts, MemberState};
 use crate::bulletin::hash_text;
 
 /// The subject under which summaries are posted.
@@ -20,6 +19,53 @@ type StoredReport = (String, Option<String>, Option<[u64; 4]>, bool, bool);
 type StoredFacts = (u64, bool, u64, Option<String>, String);
 /// A stored [`Summary`], in the order of its fields.
 pub(super) type Posting = (StoredFacts, u32, StoredReport, BTreeMap<String, StoredReport>);
+
+/// What a member is doing, worst first.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum MemberState {
+    /// The member's file or row is invalid, or its database or a sink fails.
+    Failing,
+    /// The member waits to be checked for work, or for free connections to run its relay.
+    #[default]
+    Waiting,
+    /// The member's relay runs.
+    Awake,
+    /// The member has nothing to do, and holds no lease.
+    Asleep,
+    /// The member is left to another relay: this relay does not hold the lease of the member's
+    /// slot, a set of members (see `slots` in `[fleet]`).
+    Elsewhere,
+}
+
+impl MemberState {
+    /// All states, worst first.
+    pub const ALL: [Self; 5] =
+        [Self::Failing, Self::Waiting, Self::Awake, Self::Asleep, Self::Elsewhere];
+
+    /// Returns the state's name in metrics and JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Failing => "failing",
+            Self::Waiting => "waiting",
+            Self::Awake => "awake",
+            Self::Asleep => "asleep",
+            Self::Elsewhere => "elsewhere",
+        }
+    }
+}
+
+/// The counts from a member's database.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Counts {
+    /// The number of events beyond the checkpoints.
+    pub pending: u64,
+    /// The age of the oldest pending event. Relays share it in whole seconds.
+    pub lag: Duration,
+    /// Dead letters that are kept.
+    pub dead_letters: u64,
+    /// Pauses in force.
+    pub pauses: u64,
+}
 
 /// What the relay that serves a member knows about it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use super::board::{Concern, MemberState, Row};
+use super::board::{Concern, Row};
 use super::context::{CheckOutcome, Context, Message};
 use super::member::LocalMember;
 use super::metrics::{MergedGauges, export_board, list_unplanned_lags, retain_lasting};
@@ -30,6 +30,7 @@ use super::roster::ConfigWatcher;
 use super::schedule::{Action, Entry, Id, Phase, Role, Schedule, WorkSummary};
 use super::servers::Servers;
 use super::spec::{Roster, Spec};
+use super::summary::MemberState;
 use crate::config::Deployment;
 use crate::owner::is_removal;
 use crate::start::{Observer, RouteOptions};
