@@ -42,14 +42,14 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use postrider_adapter::{Log, LogConsumer, RowCounter, rank_state};
-use postrider_core::Clock;
+use postrider_adapter::{Log, LogConsumer, LogStatus, RowCounter, rank_state};
+use postrider_core::{Clock, ConsumerProgress};
 use postrider_relay::SystemClock;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::log_notice;
 use crate::progress::describe_idle_filters;
-use crate::running::RunningRelay;
+use crate::running::{Label, RunningRelay};
 
 /// How often the database is asked for lag; counting a long backlog is not free.
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);
@@ -73,11 +73,34 @@ pub(crate) async fn watch_progress(
         if let Some(log) = &relay.opened.log {
             record_mirror(&relay, &**log);
         }
-        had_answer = record_progress(&relay, had_answer, &mut shown).await;
+        // Only the first failure is logged, because the relay reports outages itself.
+        let progress = relay.read_progress().await;
+        match &progress {
+            Ok(rows) => record_progress(&relay, rows, &mut shown).await,
+            Err(error) if had_answer => tracing::warn!(
+                event = "lag_unknown",
+                error = error.chain(),
+                code = error.code_id(),
+                "cannot read the lag from the database; retrying"
+            ),
+            Err(_) => {}
+        }
+        had_answer = progress.is_ok();
         relay.read_parked().await;
         idle_filters = log_idle_filters(&relay, idle_filters);
         if had_answer && let Some(log) = &relay.opened.log {
-            had_log_status = record_log(&relay, &**log, had_log_status, &mut log_shown).await;
+            let status = log.read_status().await;
+            let had_status = std::mem::replace(&mut had_log_status, status.is_ok());
+            match status {
+                Ok(status) => record_log(&relay, status, &mut log_shown),
+                Err(error) if had_status => tracing::warn!(
+                    event = "wal_status_unknown",
+                    error = error.chain(),
+                    code = error.code_id(),
+                    "cannot read the state of the replication slot; retrying"
+                ),
+                Err(_) => {}
+            }
         }
         if let Some(rows) = &relay.opened.rows {
             unaccounted = record_unaccounted(&relay, &**rows, unaccounted).await;
@@ -100,22 +123,8 @@ fn log_idle_filters(relay: &RunningRelay, before: usize) -> usize {
     notices.len()
 }
 
-/// Updates the consumers' gauges, and returns whether the database answered. `had_answer` is the
-/// previous result: only the first failure is logged, because the relay reports outages itself.
-async fn record_progress(relay: &RunningRelay, had_answer: bool, shown: &mut Gauges) -> bool {
-    let progress = match relay.read_progress().await {
-        Ok(progress) => progress,
-        Err(_) if !had_answer => return false,
-        Err(error) => {
-            tracing::warn!(
-                event = "lag_unknown",
-                error = error.chain(),
-                code = error.code_id(),
-                "cannot read the lag from the database; retrying"
-            );
-            return false;
-        }
-    };
+/// Updates the consumers' gauges.
+async fn record_progress(relay: &RunningRelay, progress: &[ConsumerProgress], shown: &mut Gauges) {
     let now = SystemClock.now();
     let mut gauges = Gauges::new();
     let controls = relay.status.watch_controls().borrow().clone();
@@ -127,7 +136,7 @@ async fn record_progress(relay: &RunningRelay, had_answer: bool, shown: &mut Gau
         let age = one.oldest_pending_at.map_or(Duration::ZERO, |oldest| now.since(oldest));
         // An adopted table may have no timestamps. Its pending events are at least as old as the
         // time without progress.
-        let stall = relay.status.record_progress(&one);
+        let stall = relay.status.record_progress(one);
         let lag = if one.pending > 0 { age.max(stall) } else { age }.as_secs_f64();
         let is_paused =
             controls.iter().any(|a| a.control.is_pause_of(&one.consumer, &one.partition));
@@ -150,49 +159,26 @@ async fn record_progress(relay: &RunningRelay, had_answer: bool, shown: &mut Gau
         None if relay.opened.source.later_events().is_some() => (f64::NAN, f64::NAN),
         None => (0.0, 0.0),
     };
-    gauges.insert(("postrider_later_events", Vec::new()), waiting);
-    gauges.insert(("postrider_later_overdue_seconds", Vec::new()), overdue);
-    let is_behind = relay.status.is_pruning_behind();
-    gauges.insert(("postrider_retention_behind", Vec::new()), f64::from(is_behind));
+    set_gauge(relay, "postrider_later_events", &[], waiting);
+    set_gauge(relay, "postrider_later_overdue_seconds", &[], overdue);
+    set_gauge(relay, "postrider_retention_behind", &[], relay.status.is_pruning_behind().into());
     replace_gauges(relay, shown, gauges);
     if let Some(tables) = &relay.opened.tables
         && let Ok(is_stored) = tables.has_stored_entries().await
     {
-        metrics::gauge!("postrider_table_entries_differ", &relay.labels)
-            .set(f64::from(u8::from(!is_stored)));
+        set_gauge(relay, "postrider_table_entries_differ", &[], f64::from(!is_stored));
     }
-    true
 }
 
-/// Updates the log's gauges. `had_answer` and the result mean the same as in [`record_progress`].
-async fn record_log(
-    relay: &RunningRelay,
-    log: &dyn Log,
-    had_answer: bool,
-    shown: &mut Gauges,
-) -> bool {
-    let status = match log.read_status().await {
-        Ok(status) => status,
-        Err(_) if !had_answer => return false,
-        Err(error) => {
-            tracing::warn!(
-                event = "wal_status_unknown",
-                error = error.chain(),
-                code = error.code_id(),
-                "cannot read the state of the replication slot; retrying"
-            );
-            return false;
-        }
-    };
-    let state = rank_state(status.state);
-    metrics::gauge!("postrider_wal_slot_state", &relay.labels).set(to_f64(state as u64));
+/// Updates the log's gauges.
+fn record_log(relay: &RunningRelay, status: LogStatus, shown: &mut Gauges) {
+    set_gauge(relay, "postrider_wal_slot_state", &[], to_f64(rank_state(status.state) as u64));
     // An unknown amount is NaN, such as the safe size of a slot that has no limit.
     let bytes = |bytes: Option<u64>| bytes.map_or(f64::NAN, to_f64);
-    metrics::gauge!("postrider_wal_retained_bytes", &relay.labels)
-        .set(bytes(status.retained_bytes));
-    metrics::gauge!("postrider_wal_safe_bytes", &relay.labels).set(bytes(status.safe_bytes));
+    set_gauge(relay, "postrider_wal_retained_bytes", &[], bytes(status.retained_bytes));
+    set_gauge(relay, "postrider_wal_safe_bytes", &[], bytes(status.safe_bytes));
     let lost_in = status.lost_in.map_or(f64::NAN, |left| left.as_secs_f64());
-    metrics::gauge!("postrider_wal_lost_in_seconds", &relay.labels).set(lost_in);
+    set_gauge(relay, "postrider_wal_lost_in_seconds", &[], lost_in);
     let lags = status.consumers.iter().map(|one| {
         (("postrider_wal_lag_bytes", vec![("sink", one.name.clone())]), bytes(one.lag_bytes))
     });
@@ -208,17 +194,14 @@ async fn record_log(
     let problems = status.tables.iter().flat_map(|tables| tables.problems.clone());
     relay.status.record_source_problems(problems.collect());
     if let (Some(tables), Some(_)) = (&status.tables, &relay.opened.tables) {
-        metrics::gauge!("postrider_tables_blocked", &relay.labels)
-            .set(to_f64(tables.blocked as u64));
-        for (reason, count) in
-            [("unpublished", tables.unpublished), ("unsupported", tables.unsupported)]
-        {
-            let labels = relay.add_labels(&[("reason", reason.to_owned())]);
-            metrics::gauge!("postrider_tables_not_captured", &labels).set(to_f64(count as u64));
+        set_gauge(relay, "postrider_tables_blocked", &[], to_f64(tables.blocked as u64));
+        let left_out = [("unpublished", tables.unpublished), ("unsupported", tables.unsupported)];
+        for (reason, count) in left_out {
+            let labels = [("reason", reason.to_owned())];
+            set_gauge(relay, "postrider_tables_not_captured", &labels, to_f64(count as u64));
         }
     }
     relay.log.send_replace(Some(status));
-    true
 }
 
 /// Returns the gauges of a sink's unfinished snapshots, if its source takes snapshots.
@@ -246,7 +229,7 @@ async fn record_unaccounted(relay: &RunningRelay, counter: &dyn RowCounter, befo
              of its table or new row security, as postrider status describes"
         );
     }
-    metrics::gauge!("postrider_rows_unaccounted", &relay.labels).set(to_f64(rows));
+    set_gauge(relay, "postrider_rows_unaccounted", &[], to_f64(rows));
     rows
 }
 
@@ -254,24 +237,27 @@ async fn record_unaccounted(relay: &RunningRelay, counter: &dyn RowCounter, befo
 fn record_mirror(relay: &RunningRelay, log: &dyn Log) {
     for mirror in log.list_mirror_states() {
         for (sink, behind) in mirror.behind {
-            let name = "postrider_wal_mirror_behind_seconds";
-            let labels = relay.add_labels(&[("sink", sink), ("mirror", mirror.name.clone())]);
-            metrics::gauge!(name, &labels).set(behind.as_secs_f64());
+            let labels = [("sink", sink), ("mirror", mirror.name.clone())];
+            set_gauge(relay, "postrider_wal_mirror_behind_seconds", &labels, behind.as_secs_f64());
         }
     }
 }
 
 /// The values of gauges, by name and labels.
-type Gauges = HashMap<(&'static str, Vec<(&'static str, String)>), f64>;
+type Gauges = HashMap<(&'static str, Vec<Label>), f64>;
 
 /// Sets the gauges in `new`, and sets the other gauges in `shown` to zero. The recorder cannot
 /// forget a gauge, so the last lag of a removed consumer would raise an alert for ever.
 fn replace_gauges(relay: &RunningRelay, shown: &mut Gauges, new: Gauges) {
     let gone = shown.keys().filter(|key| !new.contains_key(*key)).map(|key| (key, &0.0));
     for ((name, labels), value) in gone.chain(&new) {
-        metrics::gauge!(*name, &relay.add_labels(labels)).set(*value);
+        set_gauge(relay, name, labels, *value);
     }
     *shown = new;
+}
+
+fn set_gauge(relay: &RunningRelay, name: &'static str, labels: &[Label], value: f64) {
+    metrics::gauge!(name, &[labels, &relay.labels].concat()).set(value);
 }
 
 /// Converts a count for a metric. Counts beyond 2^53 lose their last digits.

@@ -49,7 +49,7 @@ pub struct RunningRelay {
     pub(crate) any_parked: watch::Sender<bool>,
 }
 
-type Label = (&'static str, String);
+pub(crate) type Label = (&'static str, String);
 
 #[derive(Default)]
 pub(crate) struct PeerReports {
@@ -157,10 +157,6 @@ impl RunningRelay {
             filtered,
             later,
         }
-    }
-
-    pub(crate) fn add_labels(&self, own: &[Label]) -> Vec<Label> {
-        [own, &self.labels].concat()
     }
 
     /// Reads the progress of all consumers, and shares the result through `progress`.
