@@ -275,10 +275,8 @@ impl Progress {
                 warnings.push(describe_stray(name, &totals, config));
             }
         }
-        let is_explained = |name| failing.contains(name) || self.is_paused_where_pending(name);
-        for (name, total) in totals.iter().filter(|(name, _)| !is_explained(name)) {
-            let stale = self.describe_stale(name, total, config);
-            warnings.extend(stale.or_else(|| self.describe_stall(name, config)));
+        for (name, total) in totals.iter().filter(|(name, _)| !failing.contains(name)) {
+            warnings.extend(self.find_stall(name, total, config));
         }
         for name in readers.keys() {
             let stray = config.is_stray(name).then(|| describe_stray(name, &readers, config));
@@ -303,8 +301,7 @@ impl Progress {
     /// Returns whether [`find_warnings`](Self::find_warnings) calls this consumer stalled, if no
     /// failure explains it.
     pub fn is_stalled(&self, name: &ConsumerName, total: &Total, config: &Config) -> bool {
-        !self.is_paused_where_pending(name)
-            && (self.is_stale(name, total, config) || self.describe_stall(name, config).is_some())
+        self.find_stall(name, total, config).is_some()
     }
 
     fn is_waiting(&self, name: &ConsumerName, total: &Total, config: &Config) -> bool {
@@ -315,25 +312,19 @@ impl Progress {
         total.pending > 0 && (needs_relay || config.member().is_none())
     }
 
-    fn is_stale(&self, name: &ConsumerName, total: &Total, config: &Config) -> bool {
+    /// Describes a consumer that has stopped as a whole, or else its partitions that have.
+    fn find_stall(&self, name: &ConsumerName, total: &Total, config: &Config) -> Option<Notice> {
+        if self.is_paused_where_pending(name) {
+            return None;
+        }
         // An idle sink's checkpoint is old too, so a new event is no stall while a relay runs.
         // A relay's progress from memory has no leases.
         let is_new = total.oldest.is_some() && total.lag(self.now) <= STALL_AFTER;
-        !(is_new && (self.has_relay() || self.leases.is_empty()))
-            && self.is_waiting(name, total, config)
-            && self.now.since(total.moved) > STALE_AFTER
-    }
-
-    fn describe_stale(
-        &self,
-        name: &ConsumerName,
-        total: &Total,
-        config: &Config,
-    ) -> Option<Notice> {
-        if !self.is_stale(name, total, config) {
-            return None;
-        }
+        let is_taken_up = is_new && (self.has_relay() || self.leases.is_empty());
         let still = self.now.since(total.moved);
+        if is_taken_up || still <= STALE_AFTER || !self.is_waiting(name, total, config) {
+            return self.describe_stall(name, config);
+        }
         let who = describe_consumer(name, config);
         let (name, selection) = (name.as_str(), config.format_selection());
         let dead = if still > DEAD_AFTER {
@@ -344,16 +335,13 @@ impl Progress {
         } else {
             String::new()
         };
-        Some(
-            codes::CONSUMER_STALLED
-                .notice(format!(
-                    "the checkpoint of {who} has not advanced for {}, and {} {} pending",
-                    format_duration(still),
-                    pluralise(total.pending, "event"),
-                    if total.pending == 1 { "is" } else { "are" }
-                ))
-                .with_remedy(format!("{STALL_REMEDY}{dead}")),
-        )
+        let problem = format!(
+            "the checkpoint of {who} has not advanced for {}, and {} {} pending",
+            format_duration(still),
+            pluralise(total.pending, "event"),
+            if total.pending == 1 { "is" } else { "are" }
+        );
+        Some(codes::CONSUMER_STALLED.notice(problem).with_remedy(format!("{STALL_REMEDY}{dead}")))
     }
 
     /// Describes a reader of the feed that keeps retention from deleting events. A reader may poll
@@ -431,30 +419,26 @@ impl Progress {
     fn describe_stall(&self, name: &ConsumerName, config: &Config) -> Option<Notice> {
         // Under a rate limit, a partition may have to wait for one event of each busy partition,
         // and for as many events of a replay.
-        let busy = self.consumers.iter().filter(|one| one.consumer == *name && one.pending > 0);
-        let turns = Duration::from_secs(2 * busy.count() as u64);
+        let own = self.consumers.iter().filter(|one| one.consumer == *name);
+        let busy = Vec::from_iter(own.filter(|one| one.pending > 0));
+        let turns = Duration::from_secs(2 * busy.len() as u64);
         let rate = config.find_options(name).and_then(|options| options.rate);
         let wait = rate.map_or(Duration::ZERO, |rate| turns / rate.per_second);
         let limit = STALL_AFTER + config.relay.checkpoint_every + wait;
         let is_old = |time: Timestamp| self.now.since(time) > limit;
-        let stalled: Vec<&str> = self
-            .consumers
-            .iter()
-            .filter(|one| one.consumer == *name && is_old(one.checkpoint.updated_at))
-            .filter(|one| one.pending > 0 && one.oldest_pending_at.is_some_and(is_old))
-            .map(|one| one.partition.as_str())
-            .collect();
-        (!stalled.is_empty()).then(|| {
-            codes::CONSUMER_STALLED
-                .notice(format!(
-                    "{} is stuck: its checkpoint has not advanced for over {}, and events are \
-                     pending in partition {}",
-                    describe_consumer(name, config),
-                    format_duration(limit),
-                    stalled.join(", ")
-                ))
-                .with_remedy(STALL_REMEDY)
-        })
+        let stalled = busy.iter().filter(|one| {
+            is_old(one.checkpoint.updated_at) && one.oldest_pending_at.is_some_and(is_old)
+        });
+        let stalled = Vec::from_iter(stalled.map(|one| one.partition.as_str()));
+        let problem = format!(
+            "{} is stuck: its checkpoint has not advanced for over {}, and events are pending in \
+             partition {}",
+            describe_consumer(name, config),
+            format_duration(limit),
+            stalled.join(", ")
+        );
+        (!stalled.is_empty())
+            .then(|| codes::CONSUMER_STALLED.notice(problem).with_remedy(STALL_REMEDY))
     }
 }
 
