@@ -130,14 +130,7 @@ impl Reloader {
         self.config.send_replace(Arc::new(merged));
         let changes =
             if changes.is_empty() { "no sink changed".into() } else { changes.join(", ") };
-        tracing::info!(
-            event = "config_reloaded",
-            changes,
-            took = ?began.elapsed(),
-            "configuration reloaded"
-        );
-        left_out.extend(report_restart(&restart));
-        let verb = if left_out.is_empty() { RELOADED } else { RELOADED_PARTLY };
+        let verb = report_success(&changes, began.elapsed(), &restart, &mut left_out);
         let notes = [vec![changes], left_out, warnings].concat();
         Ok((verb, format_detail(&self.config.borrow(), &notes)))
     }
@@ -279,15 +272,25 @@ fn has_stored_key(keys: &[&str]) -> bool {
     keys.iter().any(|key| STORED_KEYS.contains(key))
 }
 
-/// Logs the changed settings that need a restart, and returns them as a sentence.
-pub(crate) fn report_restart(keys: &[String]) -> Option<String> {
-    let keys = Some(keys.join(", ")).filter(|keys| !keys.is_empty())?;
-    tracing::warn!(
-        event = "config_restart_needed",
-        keys,
-        "some changed settings need a restart to take effect"
-    );
-    Some(format!("a restart is needed for {keys}"))
+/// Logs a reload, and returns its verb for the history. If the changed settings in `restart` need a
+/// restart, it says so in `left_out`, which lists what was not applied.
+pub(crate) fn report_success(
+    changes: &str,
+    took: Duration,
+    restart: &[String],
+    left_out: &mut Vec<String>,
+) -> &'static str {
+    tracing::info!(event = "config_reloaded", changes, ?took, "configuration reloaded");
+    if !restart.is_empty() {
+        let keys = restart.join(", ");
+        tracing::warn!(
+            event = "config_restart_needed",
+            keys,
+            "some changed settings need a restart to take effect"
+        );
+        left_out.push(format!("a restart is needed for {keys}"));
+    }
+    if left_out.is_empty() { RELOADED } else { RELOADED_PARTLY }
 }
 
 /// Warns whenever the file's `[[source.table]]` rules were edited and not reloaded. Never returns.

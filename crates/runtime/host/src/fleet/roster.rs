@@ -17,8 +17,8 @@ use super::size::RecentSize;
 use super::spec::{Address, Roster, Spec, is_process_key};
 use crate::config::{Config, Deployment, MemberList, Requirement, load_deployment};
 use crate::error::log_notice;
-use crate::history_format::{RELOADED, RELOADED_PARTLY, RelaySetup, format_detail};
-use crate::reload::{report_failure, report_restart};
+use crate::history_format::{RelaySetup, format_detail};
+use crate::reload::{report_failure, report_success};
 use crate::start::{Observer, RouteOptions};
 
 /// The settings of `[fleet]` that a reload applies. The others need a restart.
@@ -121,10 +121,8 @@ impl ConfigWatcher {
                 "each running route or member reports its own"
             }
         };
-        let took = began.elapsed();
-        tracing::info!(event = "config_reloaded", changes, ?took, "configuration reloaded");
-        let left_out = Vec::from_iter(report_restart(&restart));
-        let verb = if left_out.is_empty() { RELOADED } else { RELOADED_PARTLY };
+        let mut left_out = Vec::new();
+        let verb = report_success(changes, began.elapsed(), &restart, &mut left_out);
         Ok((verb, format_detail(file.process(), &left_out)))
     }
 }
