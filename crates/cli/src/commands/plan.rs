@@ -11,7 +11,7 @@ use postrider_host::config::{Config, Requirement};
 use postrider_host::destinations::Inspector;
 use postrider_host::error::SourceContext;
 use postrider_host::open;
-use postrider_host::plan::{Change, Count, Holder, Plan, SinkPlan};
+use postrider_host::plan::{Change, Count, Plan, SinkPlan};
 use serde_json::{Value as Json, json};
 
 use super::action::{Action, Turn};
@@ -76,7 +76,7 @@ fn print_plan(plan: &Plan, output: Output) -> Result<()> {
     }
     output.print_table(&HEADING, &format_rows(plan))?;
     output.print_line("")?;
-    for Holder { name, pending } in &plan.holders {
+    for (name, pending) in &plan.holders {
         let name = postrider_adapter::text::escape(name.as_str());
         output
             .print_line(format!("retention will wait for consumer {name} (pending: {pending})"))?;
@@ -122,7 +122,7 @@ fn to_json(plan: &Plan) -> Json {
         })
     });
     let holders =
-        plan.holders.iter().map(|it| json!({ "consumer": it.name, "pending": it.pending }));
+        plan.holders.iter().map(|(name, pending)| json!({ "consumer": name, "pending": pending }));
     let answer = json!({
         "ok": plan.warnings.is_empty(),
         "sinks": Vec::from_iter(sinks),

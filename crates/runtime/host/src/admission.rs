@@ -21,7 +21,7 @@ use crate::history_format::RelaySetup;
 use crate::presence::Presence;
 use crate::reason::quote_word;
 use crate::setups::{KIND, Record, Setups};
-use crate::starts::find_bad_start;
+use crate::starts::check_starts;
 
 /// Why a source of table changes renames nothing.
 pub(crate) const SLOT_HAS_NAME: &str =
@@ -277,9 +277,9 @@ async fn try_admit(
             let new = Vec::from_iter(new.map(|(sink, _)| sink));
             if let Some(notice) = comparison.find_rename(opened).await? {
                 return refuse(notice);
-            } else if let Some(notice) = find_bad_start(opened, &new).await? {
-                return refuse(notice);
-            } else if let Some(notice) = comparison.find_split() {
+            }
+            check_starts(opened, &new).await?;
+            if let Some(notice) = comparison.find_split() {
                 let peer = comparison.list_splits()[0].1;
                 if has_outlived_crash(opened, config, peer, began.elapsed()).await? {
                     return refuse(notice);

@@ -1,21 +1,18 @@
 //! Checks that the outbox still has the events at which a new sink is to start, and saves starts.
 
 use postrider_adapter::OpenSource;
-use postrider_core::{BatchLimit, ErrorKind, GroupName, Notice, RelayId, Result, StartFrom};
+use postrider_core::{BatchLimit, Error, ErrorKind, GroupName, RelayId, Result, StartFrom};
 use postrider_relay::{Starter, SystemClock};
 
 use crate::config::{Config, SinkConfig};
 
 const ONE_EVENT: BatchLimit = BatchLimit { records: 1, bytes: 1 };
 
-/// Describes the first sink that could never start, because the source refuses its `from`.
+/// Refuses the first sink that could never start, because the source refuses its `from`.
 ///
 /// # Errors
-/// When the database fails.
-pub(crate) async fn find_bad_start(
-    opened: &OpenSource,
-    sinks: &[&SinkConfig],
-) -> Result<Option<Notice>> {
+/// `Permanent` for such a sink, and when the database fails.
+pub(crate) async fn check_starts(opened: &OpenSource, sinks: &[&SinkConfig]) -> Result<()> {
     let mut sinks = sinks.to_vec();
     sinks.retain(|sink| !matches!(sink.options.from, StartFrom::Oldest | StartFrom::Now));
     let rows =
@@ -28,12 +25,12 @@ pub(crate) async fn find_bad_start(
                 let problem = format!("sink {name} cannot start where its `from` says: {cause}");
                 let remedy = "if the sink only has a new name, first run postrider consumers \
                               rename; otherwise set from = \"oldest\", or a later start";
-                return Ok(Some(Notice::from(problem).with_remedy(remedy)));
+                return Err(Error::permanent(problem).with_remedy(remedy));
             }
             result => result?,
         }
     }
-    Ok(None)
+    Ok(())
 }
 
 async fn try_start(opened: &OpenSource, sink: &SinkConfig) -> Result<()> {

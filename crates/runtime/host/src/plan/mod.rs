@@ -10,9 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use postrider_adapter::OpenSource;
-use postrider_core::{
-    ActiveControl, ConsumerName, ErrorKind, Notice, Result, SinkMark, codes, pluralise,
-};
+use postrider_core::{ActiveControl, ConsumerName, Notice, Result, SinkMark, codes, pluralise};
 
 use crate::admission::{Comparison, describe_rename_remedy, list_recorded};
 use crate::config::{Config, SinkConfig};
@@ -21,7 +19,7 @@ use crate::pauses::describe_pause;
 use crate::progress::{Total, describe_stray, sum_by_consumer};
 use crate::reason::quote_word;
 use crate::setups::Setups;
-use crate::starts::find_bad_start;
+use crate::starts::check_starts;
 pub use count::Count;
 use count::Counter;
 pub use matching::Change;
@@ -54,21 +52,14 @@ pub struct SinkPlan {
     pub dead_letters: u64,
 }
 
-/// A consumer that retention waits for, although no relay delivers to it.
-pub struct Holder {
-    /// The consumer's name.
-    pub name: ConsumerName,
-    /// The events that it keeps from being deleted.
-    pub pending: u64,
-}
-
 /// What a configuration will do.
 #[derive(Default)]
 pub struct Plan {
     /// The sinks of the file, and then those that are gone.
     pub sinks: Vec<SinkPlan>,
-    /// The consumers that will hold back retention.
-    pub holders: Vec<Holder>,
+    /// The consumers that retention will wait for although no relay delivers to them, each with the
+    /// number of events that it keeps from being deleted.
+    pub holders: BTreeMap<ConsumerName, u64>,
     /// What a person should decide about before the file is deployed.
     pub warnings: Vec<Notice>,
     /// What is so already, or harmless.
@@ -82,9 +73,7 @@ impl Plan {
     /// # Errors
     /// When the database fails, or a new sink's start lies outside the kept events.
     pub async fn read(opened: &OpenSource, config: &Config, count_time: Duration) -> Result<Self> {
-        if let Some(notice) = find_bad_start(opened, &Vec::from_iter(&config.sinks)).await? {
-            return Err(notice.to_error(ErrorKind::Permanent));
-        }
+        check_starts(opened, &Vec::from_iter(&config.sinks)).await?;
         let wanted = opened.store.read_wanted().await?;
         let sinks = wanted.bind(config.mark_sinks());
         let before = list_recorded(&wanted, &config.group, &sinks);
@@ -211,8 +200,7 @@ impl Plan {
             }
         }
         for &name in strays {
-            let pending = totals[name].pending;
-            self.holders.push(Holder { name: name.clone(), pending });
+            self.holders.insert(name.clone(), totals[name].pending);
             let stray = describe_stray(name, totals, config);
             if self.sinks.iter().any(|sink| sink.name == *name) {
                 self.warnings.push(stray);
