@@ -9,7 +9,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use postrider_servers::postgres::{Database, Options, Version};
+use postrider_servers::postgres::{Database, Options, Server, Version};
 use postrider_store_postgres::tokio_postgres::{self, NoTls};
 use serde_json::Value as Json;
 
@@ -50,6 +50,7 @@ struct Schedule {
     receiver: Receiver,
     database: Database,
     is_writing: AtomicBool,
+    _server: Server,
 }
 
 impl Schedule {
@@ -84,7 +85,7 @@ impl Schedule {
         configure(kind, &database.url(), "box");
         home.postrider(&["init"]).expect(0);
         configure(kind, &database.url_as("courier", None), "box");
-        Self { home, receiver, database, is_writing: AtomicBool::new(true) }
+        Self { home, receiver, database, is_writing: AtomicBool::new(true), _server: server }
     }
 
     /// Runs a statement of the application again and again. It must never fail.

@@ -135,7 +135,7 @@ async fn run_session(
     with_answer_timeout(wal, Some(&control), wal.slot.choose(&wal.store)).await?;
     let (start, exported) = find_slot(wal, &mut walsender, system, past).await?;
     let adopted = with_answer_timeout(wal, Some(&control), wal.load_adopted_for_stream()).await?;
-    let BaselineSample { baseline, mapping } =
+    let BaselineSample { baseline, mapping, .. } =
         with_answer_timeout(wal, None, sample_on_control(wal, &control)).await?;
     let Some(baseline) = baseline else {
         wal.ensure_publication_while_running().await?;

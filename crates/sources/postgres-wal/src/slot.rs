@@ -50,9 +50,9 @@ macro_rules! fingerprint {
     };
 }
 
-/// Reads a [`Baseline`] and the version of the mapping. The statement's snapshot is taken before
-/// its select list is evaluated. So every transaction that the snapshot sees has its commit LSN
-/// below the second column, and the snapshot sees no row whose `seq` is above the third.
+/// Reads a [`Baseline`], the version of the mapping, and the newest tick. The statement's snapshot
+/// is taken before its select list is evaluated. So every transaction that the snapshot sees has
+/// its commit LSN below the second column, and it sees no row whose `seq` is above the third.
 const BASELINE: &str = concat!(
     "SELECT pg_current_snapshot()::text, pg_current_wal_insert_lsn()::text,
         {schema}.log_numbers({outbox_text}), s.system_identifier,
@@ -60,7 +60,8 @@ const BASELINE: &str = concat!(
     fingerprint!(),
     ", coalesce((SELECT CASE WHEN t.system = s.system_identifier THEN t.floor END
             FROM {schema}.{outbox_tick} AS t ORDER BY t.stamp DESC LIMIT 1), 0),
-        (SELECT a.xmin::text FROM {schema}.adopted AS a WHERE a.outbox = {outbox_text})
+        (SELECT a.xmin::text FROM {schema}.adopted AS a WHERE a.outbox = {outbox_text}),
+        (SELECT max(t.stamp) FROM {schema}.{outbox_tick} AS t)
         FROM pg_control_system() AS s"
 );
 
@@ -71,7 +72,7 @@ const BASELINE_OF_MESSAGES: &str =
         s.system_identifier,
         ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer,
         (SELECT 'messages:' || p.oid FROM pg_publication AS p WHERE p.pubname = $1), 0::bigint,
-        NULL::text
+        NULL::text, NULL::bigint
     FROM pg_control_system() AS s";
 
 /// Parses the row of [`Wal::baseline_sql`]. Returns `None` if the publication leaves out rows.
@@ -267,3 +268,5 @@ pub(crate) fn allow_retry(error: Error) -> Error {
 
 /// The column of [`Wal::baseline_sql`] that holds the version of an adopted table's mapping.
 pub(crate) const MAPPING_COLUMN: usize = 7;
+/// The column that holds the stamp of the newest tick.
+pub(crate) const TICK_COLUMN: usize = 8;

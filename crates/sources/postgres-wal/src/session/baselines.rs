@@ -26,12 +26,18 @@ pub(super) struct BaselineSample {
     pub(super) baseline: Option<Baseline>,
     /// The version of an adopted table's mapping.
     pub(super) mapping: Option<String>,
+    /// The stamp of the newest tick that the baseline sees.
+    tick: Option<i64>,
 }
 
 impl BaselineSample {
     fn from_rows(rows: &[Row]) -> Result<Self> {
         let row = only_row(rows)?;
-        Ok(Self { baseline: slot::parse_baseline(row)?, mapping: row.cell(slot::MAPPING_COLUMN)? })
+        Ok(Self {
+            baseline: slot::parse_baseline(row)?,
+            mapping: row.cell(slot::MAPPING_COLUMN)?,
+            tick: row.cell(slot::TICK_COLUMN)?,
+        })
     }
 }
 
@@ -71,16 +77,19 @@ pub(super) struct BaselineSampler {
     pub(super) mapping: Option<String>,
     /// Whether events have arrived since the last baseline was offered.
     pub(super) has_new_events: bool,
+    /// The newest tick of the last sample.
+    tick: Option<i64>,
     failed_samples: u32,
 }
 
 impl BaselineSampler {
     pub(super) fn new(publication: String, mapping: Option<String>) -> Self {
-        Self { publication, mapping, has_new_events: false, failed_samples: 0 }
+        Self { publication, mapping, has_new_events: false, tick: None, failed_samples: 0 }
     }
 
     /// Checks that the publication and the mapping are unchanged, and offers the sample's baseline
-    /// to the readers if there were new events.
+    /// to the readers if there were new events, or a new tick. Retention passes a tick only once a
+    /// baseline sees it, so the last events before a pause would otherwise never be deleted.
     pub(super) fn handle_sample(
         &mut self,
         wal: &Wal,
@@ -94,8 +103,9 @@ impl BaselineSampler {
         }
         let sample = sample?;
         self.failed_samples = 0;
+        let has_new_tick = std::mem::replace(&mut self.tick, sample.tick) != sample.tick;
         let baseline = self.check_unchanged(sample)?;
-        if std::mem::take(&mut self.has_new_events) {
+        if std::mem::take(&mut self.has_new_events) || has_new_tick {
             wal.hub.offer_baseline(baseline);
         }
         Ok(())
