@@ -299,6 +299,18 @@ fn status_the_doctor_and_the_log_warn_of_a_copy_of_a_protected_table() {
 
 #[test]
 #[ignore = "needs: postgres"]
+fn the_log_warns_of_a_new_table_without_a_replica_identity() {
+    let fixture = Fixture::create(Version::V18, "[[source.table]]\nname = 'public.*'\n");
+    fixture.home.postrider(&["init"]).expect(0);
+    let relay = fixture.home.start(&["run"]);
+    fixture.run_sql("CREATE TABLE tag (name text)");
+    let warning = relay.wait_for_line("changes_table_not_published");
+    assert_has(&warning, &["public.tag", "need a replica identity"]);
+    fixture.stop(relay);
+}
+
+#[test]
+#[ignore = "needs: postgres"]
 fn the_doctor_names_each_missing_right_and_the_least_rights_deliver() {
     let fixture = Fixture::create(Version::V18, ORDERS);
     let home = &fixture.home;

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a consumer has one `Progress` here, that of its newest reader.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -36,8 +36,8 @@ pub(crate) struct SharedState {
     pub(crate) mark: LogMark,
     pub(crate) stalls: StallWatch,
     /// The lock of the task that publishes new tables. It holds the names of the tables for which
-    /// that task has logged a warning.
-    pub(crate) capture: tokio::sync::Mutex<HashSet<String>>,
+    /// that task has logged a warning, each with the last warning.
+    pub(crate) capture: tokio::sync::Mutex<HashMap<String, String>>,
 }
 
 impl SharedState {

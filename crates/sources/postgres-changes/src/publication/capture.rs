@@ -4,7 +4,7 @@
 //! Invariant: this task never takes a table out of capture, never waits for a lock, and never
 //! publishes a table that needs a person's approval (see `held_back`).
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,16 +47,18 @@ const DIGEST: &str = "SELECT concat_ws(' ',
         (SELECT relation FROM {schema}.change_setup WHERE kind = 'past')),
     (SELECT sum(oid::bigint) FROM pg_publication_rel))";
 
+/// For each table that waits to be published, when it was first seen under its current name.
+type FirstSeen = HashMap<(u32, String), Instant>;
+
 struct TableWatch<'a> {
     shared: &'a SharedState,
-    /// The tables for which `changes_table_not_published` has been logged.
-    reported_tables: &'a mut HashSet<String>,
+    /// The tables for which `changes_table_not_published` has been logged, with its last text.
+    reported_tables: &'a mut HashMap<String, String>,
     /// The catalog's digest and the `[[source.table]]` rules at the last check.
     last_inputs: Option<(String, Arc<TableConfigs>)>,
     /// When to check the tables even if `last_inputs` is unchanged.
     due_at: Instant,
-    /// For each table that waits to be published, when it was first seen under its current name.
-    first_seen_at: HashMap<(u32, String), Instant>,
+    first_seen_at: FirstSeen,
 }
 
 /// Watches for new tables until the future is dropped. Of the readers of one source, one watches
@@ -135,19 +137,32 @@ impl TableWatch<'_> {
         }
         let context = shared.with_rules(&rules);
         let mut selection = context.select(Scope::Incomplete).await?;
-        self.keep_publishable(&mut selection.matched, &rules);
+        let first_seen_at = std::mem::take(&mut self.first_seen_at);
+        for table in selection.refused.iter().filter(|table| table.lacks_identity) {
+            // A migration may add the key after the table. A refused table is known only by name.
+            if self.is_old_enough((0, table.table.clone()), &first_seen_at) {
+                let text = "the table is not published, so its changes are not sent";
+                self.log_once(&table.table, &table.problem.to_string(), text);
+            }
+        }
+        self.keep_publishable(&mut selection.matched, &rules, &first_seen_at);
         self.publish(&context, &selection).await
     }
 
     /// Keeps in `matched` the tables that the relay may publish now, and warns about those that
     /// only a person can publish.
-    fn keep_publishable(&mut self, matched: &mut Vec<MatchedTable>, rules: &TableConfigs) {
-        let first_seen_at = std::mem::take(&mut self.first_seen_at);
+    fn keep_publishable(
+        &mut self,
+        matched: &mut Vec<MatchedTable>,
+        rules: &TableConfigs,
+        first_seen_at: &FirstSeen,
+    ) {
         for table in std::mem::take(matched) {
             // A published table that has got a key does not wait like a new table, because the log
             // lacks its deletes until it is published again.
             let is_new = table.info.publication.is_none();
-            if !table.needs_publishing() || is_new && !self.is_old_enough(&table, &first_seen_at) {
+            let key = (table.info.id, table.info.name());
+            if !table.needs_publishing() || is_new && !self.is_old_enough(key, first_seen_at) {
                 continue;
             }
             // A protection is checked first, because the remedy for a missing right is `init`,
@@ -181,12 +196,7 @@ impl TableWatch<'_> {
 
     /// Returns whether the table has waited long enough, and otherwise schedules a check for then.
     /// `first_seen_at` is from the last check, so a table that has gone since is forgotten.
-    fn is_old_enough(
-        &mut self,
-        table: &MatchedTable,
-        first_seen_at: &HashMap<(u32, String), Instant>,
-    ) -> bool {
-        let key = (table.info.id, table.info.name());
+    fn is_old_enough(&mut self, key: (u32, String), first_seen_at: &FirstSeen) -> bool {
         let since = first_seen_at.get(&key).copied().unwrap_or_else(Instant::now);
         self.first_seen_at.insert(key, since);
         if since.elapsed() < MIN_TABLE_AGE {
@@ -222,7 +232,7 @@ impl TableWatch<'_> {
     }
 
     fn log_once(&mut self, table: &str, detail: &str, text: &str) {
-        if self.reported_tables.insert(table.to_owned()) {
+        if self.reported_tables.insert(table.to_owned(), text.to_owned()).as_deref() != Some(text) {
             tracing::warn!(
                 event = "changes_table_not_published",
                 code = codes::TABLES_UNPUBLISHED.id,
