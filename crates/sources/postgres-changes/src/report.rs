@@ -345,14 +345,14 @@ async fn advise_on_tables(shared: &SharedState, advice: &mut Advice) -> Result<(
     // A source whose approvals have yet to start gets them for all that it publishes.
     let has_approvals = shared.needs_approval(&rules)
         && (shared.config.strict || NamedTables::read(&shared.with_rules(&rules)).await?.is_some());
+    for (table, columns) in selection.waiting.iter().filter(|it| has_approvals && !it.1.is_empty())
+    {
+        let notice = approval::describe_waiting(table, columns);
+        advice.attention.push(notice.prefixed(&format!("table {table:?}: ")));
+    }
     for matched in selection.matched {
         let info = &matched.info;
         let prefix = format!("table {:?}: ", info.name());
-        let waiting = matched.approve_all().list_new(&matched.list_approved());
-        if has_approvals && info.publication.is_some() && !waiting.is_empty() {
-            let notice = approval::describe_waiting(&info.name(), &waiting);
-            advice.attention.push(notice.prefixed(&prefix));
-        }
         let ChosenTable { rule, history, .. } = &matched.chosen;
         for (number, former) in history.past.protected.iter().filter(|it| rule.hash.contains(&it.1))
         {

@@ -11,7 +11,9 @@
 //! | `approved` | its approvals ([`Approvals`]) |
 //! | `refused` | the unapproved columns that a sink has left out ([`RefusedColumns`]) |
 //!
-//! Each row also has the table's name, and its database (`place`), to find it after a restore.
+//! Each row also has the table's name, its database (`place`), and the `oid` of `change_setup`
+//! (`home`), to find the table after a restore. A restore into the same database changes only
+//! `home`.
 //!
 //! Invariant: a parent is stored no later than its child is published, and is kept while a slot can
 //! hold a change of that child.
@@ -26,7 +28,7 @@ use serde_json::json;
 use tokio_postgres::types::Type;
 
 use crate::catalog::parse_row;
-use crate::rules::approval::Approvals;
+use crate::rules::approval::{Approval, Approvals};
 use crate::rules::past::{Column, Past};
 
 /// SQL that identifies this cluster and database. An `oid` is valid only within one database.
@@ -50,27 +52,68 @@ const ANCESTORS: &str = "WITH RECURSIVE up (id, parent) AS (
     FROM up JOIN pg_class AS k ON k.oid = up.parent
     JOIN pg_namespace AS n ON n.oid = k.relnamespace";
 
+/// SQL for whether the row `s` was written for a table of this database, and not restored from a
+/// dump. A released relay has stored no `home`.
+macro_rules! is_here {
+    () => {
+        concat!(
+            "(s.state ->> 'place' = ",
+            here!(),
+            " AND (coalesce((s.state ->> 'home')::oid = s.tableoid, true)
+                OR EXISTS (SELECT FROM pg_class WHERE oid = s.relation)))"
+        )
+    };
+}
+
+/// SQL for the [`FoundColumns`] of table `r.id`.
+macro_rules! found_columns {
+    () => {
+        "(SELECT jsonb_build_object(
+            'all', coalesce(json_agg(json_build_array(attnum, attname) ORDER BY attnum), '[]'),
+            'generated', coalesce(json_agg(attnum) FILTER (WHERE attgenerated <> ''), '[]'))
+        FROM pg_attribute WHERE attrelid = r.id AND attnum > 0 AND NOT attisdropped)"
+    };
+}
+
 /// Reads the `change_setup` rows of the tables `$1`. After a dump and restore, a row is matched to
 /// its table by name. The result then includes that table's columns, whose numbers may have
-/// changed, and the numbers of its generated ones. A row of the kind `refused` comes before that of
-/// the kind `approved`.
+/// changed. A row of the kind `refused` comes before that of the kind `approved`. After several
+/// restores, several rows have the table's name, and the newest comes last.
 const RECORDS: &str = concat!(
-    "SELECT r.state, r.id, r.kind, CASE WHEN NOT r.is_here THEN (SELECT coalesce(json_agg(
-            json_build_array(attnum, attname) ORDER BY attnum), '[]')::text
-        FROM pg_attribute WHERE attrelid = r.id AND attnum > 0 AND NOT attisdropped) END,
-        CASE WHEN NOT r.is_here THEN ARRAY(SELECT attnum FROM pg_attribute
-            WHERE attrelid = r.id AND attgenerated <> '') END
+    "SELECT r.state, r.id, r.kind, CASE WHEN NOT r.is_here THEN ",
+    found_columns!(),
+    "::text END
     FROM (SELECT s.state::text, s.kind, h.is_here,
             CASE WHEN h.is_here THEN s.relation ELSE (SELECT c.oid FROM pg_class AS c
                 JOIN pg_namespace AS n ON n.oid = c.relnamespace
                 WHERE c.relname = (s.state ->> 'table')::name
                     AND n.nspname = (s.state ->> 'schema')::name) END AS id
-        FROM {schema}.change_setup AS s, LATERAL (SELECT s.state ->> 'place' = ",
-    here!(),
+        FROM {schema}.change_setup AS s, LATERAL (SELECT ",
+    is_here!(),
     ") AS h (is_here)
         WHERE s.outbox = {outbox_text}
             AND s.kind IN ('parents', 'member', 'past', 'approved', 'refused')) AS r
-    WHERE r.id IN (SELECT unnest($1::oid[])) ORDER BY r.is_here, r.kind DESC"
+    WHERE r.id IN (SELECT unnest($1::oid[]))
+    ORDER BY r.is_here, r.kind DESC, (r.state::json ->> 'stored_at')::timestamptz NULLS FIRST"
+);
+
+/// Lists, as rows for [`STORE`], the approvals in the setting `postrider.approvals` whose tables
+/// have none yet. A script may run much later than it was made, and in another database. So each
+/// approval gets the columns that its table has now. If the approvals have started, the table must
+/// be named for the first time, in the setting `postrider.named`.
+const FIRST_APPROVALS: &str = concat!(
+    "(SELECT r.id, 'approved', r.state || jsonb_build_object('found', ",
+    found_columns!(),
+    ")
+    FROM (SELECT to_regclass(key)::oid, value
+        FROM jsonb_each(current_setting('postrider.approvals')::jsonb)) AS r (id, state)
+    CROSS JOIN LATERAL (SELECT n.nspname || '.' || c.relname FROM pg_class AS c
+        JOIN pg_namespace AS n ON n.oid = c.relnamespace WHERE c.oid = r.id) AS t (name)
+    WHERE NOT EXISTS (SELECT FROM {schema}.change_setup AS s WHERE s.outbox = {outbox_text}
+        AND (s.kind = 'approved' AND s.relation = r.id
+            OR s.kind = 'approving' AND (jsonb_exists(s.state::jsonb -> 'tables', t.name)
+                OR jsonb_exists(current_setting('postrider.named')::jsonb -> 'tables', t.name)
+                    IS NOT TRUE))))"
 );
 
 /// Stores `g.state` as the `change_setup` row of kind `g.kind` for table `g.id`. It locks only that
@@ -82,6 +125,8 @@ const STORE: [&str; 2] = [
         'schema', n.nspname, 'table', c.relname, 'place', ",
         here!(),
         ",
+        'stored_at', clock_timestamp(),
+        'home', to_regclass({schema_ident_text} || '.change_setup')::oid::bigint,
         'row', (SELECT min(concat(r.oid, ':', r.xmin)) FROM pg_publication_rel AS r
             JOIN pg_publication AS p ON p.oid = r.prpubid
             WHERE r.prrelid = c.oid AND p.pubname = g.state::json ->> 'publication')))::json
@@ -100,8 +145,8 @@ const PRUNE: &str = concat!(
         WHERE s.outbox = {outbox_text}
             AND s.kind IN ('parents', 'member', 'past', 'approved', 'refused')
             AND NOT EXISTS (SELECT FROM pg_class WHERE oid = s.relation)
-            AND s.state ->> 'place' = ",
-    here!(),
+            AND ",
+    is_here!(),
     " FOR UPDATE OF s SKIP LOCKED),
     noted AS (UPDATE {schema}.change_setup AS s SET state = (s.state::jsonb
             || jsonb_build_object('gone_at', pg_current_wal_insert_lsn()))::json
@@ -150,6 +195,22 @@ pub(crate) struct RefusedColumns {
     pub(crate) columns: BTreeSet<Column>,
 }
 
+/// A table's columns after a restore, or when a script has run.
+#[derive(Deserialize)]
+pub(crate) struct FoundColumns {
+    pub(crate) all: Vec<Column>,
+    /// The numbers of the generated ones.
+    pub(crate) generated: Vec<i16>,
+}
+
+/// A row of the kind `approved`.
+#[derive(Deserialize)]
+struct ApprovedRecord {
+    all: Vec<(u64, Approval)>,
+    /// Only a script stores this. Its approval then has the column numbers of another database.
+    found: Option<FoundColumns>,
+}
+
 /// A row of the kind `parents` or `member`.
 #[derive(Deserialize)]
 struct Record {
@@ -193,6 +254,12 @@ fn format_store(names: &Names, table: &str, kind: &str, state: &serde_json::Valu
     let [head, tail] = STORE;
     let state = quote_literal(&state.to_string());
     format!("{} (VALUES ({table}::oid, '{kind}', {state})) {tail}", names.fill(head))
+}
+
+/// Returns the statement that stores the first approvals of a script, which it finds in the setting
+/// `postrider.approvals` under the tables' quoted names. Its placeholders are not filled in.
+pub(crate) fn format_first_approvals() -> String {
+    STORE.join(&format!(" {FIRST_APPROVALS} "))
 }
 
 /// Stores each value as its table's `change_setup` row of this `kind`. A table that no longer
@@ -261,18 +328,21 @@ pub(crate) async fn read(
         for row in connections.query("read the tables' history", &sql, &params).await? {
             let history = all.entry(row.cell(1)?).or_default();
             let restored = row.cell::<Option<&str>>(3)?.map(serde_json::from_str).transpose();
-            let restored: Option<Vec<Column>> = restored
+            let restored: Option<FoundColumns> = restored
                 .map_err(|error| Error::corrupt("the columns can't be read").with_source(error))?;
             match (row.cell(2)?, restored) {
                 ("past", None) => history.past = parse_row(&row)?,
-                ("past", Some(columns)) => history.past = parse_row::<Past>(&row)?.carry(&columns),
-                ("approved", None) => {
-                    history.approvals.all = parse_row::<Approvals>(&row)?.all;
-                    history.approvals.is_restored = false;
-                }
-                ("approved", Some(columns)) => {
-                    history.approvals.all = parse_row::<Approvals>(&row)?.all;
-                    history.approvals = history.approvals.carry(&columns, &row.cell::<Vec<_>>(4)?);
+                ("past", Some(found)) => history.past = parse_row::<Past>(&row)?.carry(&found.all),
+                ("approved", restored) => {
+                    let ApprovedRecord { all, found } = parse_row(&row)?;
+                    let approvals = &mut history.approvals;
+                    (approvals.all, approvals.is_restored) = (all, false);
+                    if let Some(found) = found {
+                        *approvals = approvals.transfer(&found);
+                    }
+                    if let Some(restored) = restored {
+                        *approvals = approvals.carry(&restored);
+                    }
                 }
                 ("refused", _) => {
                     history.approvals.refused = parse_row::<RefusedColumns>(&row)?.columns;

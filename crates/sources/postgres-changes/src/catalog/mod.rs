@@ -73,6 +73,27 @@ macro_rules! unique_indexes {
     };
 }
 
+/// SQL for a hash of the attributes of all composite types that type `a.atttypid` is made of. It is
+/// empty if there are none. A dropped attribute counts, because older values have it. The hash has
+/// no `oid`, so it survives a restore.
+macro_rules! attributes {
+    () => {
+        "CASE WHEN a.atttypid < 16384 THEN '' ELSE (WITH RECURSIVE used (oid) AS (
+                SELECT a.atttypid UNION SELECT part.oid
+                FROM used, LATERAL (SELECT * FROM pg_type WHERE oid = used.oid LIMIT 1) AS y,
+                    LATERAL (VALUES (y.typbasetype), (y.typelem)
+                    UNION ALL SELECT rngsubtype FROM pg_range
+                        WHERE y.oid IN (rngtypid, rngmultitypid)
+                    UNION ALL SELECT atttypid FROM pg_attribute
+                        WHERE attrelid = y.typrelid AND attnum > 0) AS part (oid))
+            SELECT coalesce(left(encode(sha256(convert_to(
+                string_agg(f.names, '' ORDER BY f.names COLLATE \"C\"), 'UTF8')), 'hex'), 32), '')
+            FROM used, LATERAL (SELECT array_agg(attname ORDER BY attnum)::text FROM pg_attribute
+                WHERE attrelid = (SELECT typrelid FROM pg_type WHERE oid = used.oid)
+                    AND attnum > 0) AS f (names)) END"
+    };
+}
+
 /// Describes the tables `$1` as the publications `$2` show them. If `$3` is true, it also reads
 /// their row filters, which locks the tables. `to_jsonb` reads catalog columns that older servers
 /// lack. `OFFSET 0` keeps the server from scanning all tables of a publication once for each table.
@@ -92,7 +113,9 @@ pub(crate) const DESCRIBE: &str = concat!(
     ",
         'columns', ARRAY(SELECT json_build_object('name', a.attname, 'type_id', a.atttypid::bigint,
                 'modifier', a.atttypmod, 'generated', a.attgenerated::text, 'number', a.attnum,
-                'is_not_null', a.attnotnull,
+                'is_not_null', a.attnotnull, 'attributes', ",
+    attributes!(),
+    ",
                 'can_read', has_column_privilege(c.oid, a.attnum, 'SELECT'),
                 'is_published', coalesce(m.columns @> to_jsonb(a.attnum),
                     a.attgenerated = '' OR a.attgenerated = 's' AND m.has_generated, false))
@@ -322,6 +345,9 @@ pub(crate) struct ColumnInfo {
     pub(crate) number: i16,
     /// The letter in `pg_attribute.attgenerated`; empty for an ordinary column.
     pub(crate) generated: String,
+    /// A hash of the attributes of the composite types in the column; empty if it has none.
+    #[serde(default)]
+    pub(crate) attributes: String,
     pub(crate) is_not_null: bool,
     pub(crate) is_published: bool,
     pub(crate) can_read: bool,
@@ -398,6 +424,20 @@ pub(crate) async fn read_type_names(
     let (ids, modifiers): (Vec<u32>, Vec<i32>) = types.iter().copied().unzip();
     let params: [Param<'_>; 2] = [(&ids, Type::OID_ARRAY), (&modifiers, Type::INT4_ARRAY)];
     connections.query("name types", sql, &params).await?.iter().map(|row| row.cell(0)).collect()
+}
+
+/// Returns what [`ColumnInfo::attributes`] is for each of these types.
+pub(crate) async fn hash_attributes(connections: &Connections, ids: &[u32]) -> Result<Vec<String>> {
+    if ids.iter().all(|id| Type::from_oid(*id).is_some()) {
+        return Ok(vec![String::new(); ids.len()]);
+    }
+    let sql = concat!(
+        "SELECT ",
+        attributes!(),
+        " FROM unnest($1::oid[]) WITH ORDINALITY AS a (atttypid, n) ORDER BY a.n"
+    );
+    let rows = connections.query("look up types", sql, &[(&ids, Type::OID_ARRAY)]).await?;
+    rows.iter().map(|row| row.cell(0)).collect()
 }
 
 /// Returns the name and the default's expression of each column whose default Debezium reads.

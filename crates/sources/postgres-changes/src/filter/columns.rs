@@ -3,7 +3,7 @@
 //! Invariant: a name in the filter refers to the same column, also after a rename, until that
 //! column is dropped or the condition changes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use postrider_postgres_replication::pgoutput::Relation;
 use serde::{Deserialize, Serialize};
@@ -39,12 +39,25 @@ pub(crate) struct BoundColumn {
 
 impl FilterState {
     /// Binds the condition's names to the table's columns. Returns whether a different set of rows
-    /// may meet the filter now.
-    pub(crate) fn bind(&mut self, condition: Option<&str>, present: &[ColumnInfo]) -> bool {
+    /// may meet the filter now. A name that is not bound yet gets its `approved` column, which may
+    /// have another name by now.
+    pub(crate) fn bind(
+        &mut self,
+        condition: Option<&str>,
+        present: &[ColumnInfo],
+        approved: &BTreeMap<String, i16>,
+    ) -> bool {
         let former = self.columns.clone();
         let mut is_changed = self.condition.as_deref() != condition;
         if is_changed {
             *self = Self { condition: condition.map(str::to_owned), ..Self::default() };
+        }
+        for (name, number) in approved {
+            if let Some(column) = present.iter().find(|column| column.number == *number)
+                && self.columns.iter().all(|bound| bound.name != *name)
+            {
+                self.columns.push(BoundColumn { name: name.clone(), ..BoundColumn::new(column) });
+            }
         }
         let is_named = |column: &&ColumnInfo| may_name(condition.unwrap_or(""), &column.name);
         for column in present.iter().filter(is_named) {
@@ -194,8 +207,8 @@ mod tests {
             ("id a b", "id a b", "id b", None),
         ] {
             let mut state = FilterState::default();
-            state.bind(Some("a > 0"), &to_present(first));
-            state.bind(Some("a > 0"), &to_present(current));
+            state.bind(Some("a > 0"), &to_present(first), &BTreeMap::new());
+            state.bind(Some("a > 0"), &to_present(current), &BTreeMap::new());
             let column =
                 |name: &str| Column { name: name.into(), type_id: 23, modifier: -1, key: false };
             let relation = Relation {

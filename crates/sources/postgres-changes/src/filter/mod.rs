@@ -15,13 +15,13 @@ use tokio_postgres::types::Type;
 
 use crate::catalog::TableInfo;
 use crate::config::TableConfig;
-use crate::filter::columns::{BoundColumn, may_name};
+use crate::filter::columns::BoundColumn;
 use crate::filter::compiler::{Input, PredicateBuilder};
 use crate::publication::remedy::advise_full_identity;
 use crate::table::row_key::has_old_rows;
 use crate::table::to_relation;
 
-pub(crate) use columns::FilterState;
+pub(crate) use columns::{FilterState, may_name};
 pub(crate) use predicate::{NeededTexts, Predicate, Texts, Verdict};
 
 /// Reads a generated column's expression. It waits for a lock on table `$1`, so it runs only for a
@@ -110,7 +110,7 @@ pub(crate) async fn find_problem(
 ) -> Result<Option<Notice>> {
     let Some(condition) = &rule.filter else { return Ok(None) };
     let mut state = FilterState::default();
-    state.bind(Some(condition), &info.columns);
+    state.bind(Some(condition), &info.columns, &[].into());
     let predicate = match compile_present(connections, (rule, &state), info).await? {
         Ok(predicate) => predicate,
         Err(reason) => {

@@ -34,6 +34,8 @@ pub(crate) struct Selection {
     /// The tables that are missing or do not fit their `[[source.table]]` rule. One that is
     /// published already stays published.
     pub(super) refused: Vec<UncapturedTable>,
+    /// Each published table, matched or refused, with its columns that lack an approval.
+    pub(crate) waiting: Vec<(String, Vec<String>)>,
     /// The published tables that the settings no longer ask for.
     pub(crate) unwanted: Vec<u32>,
     pub(super) present: HashMap<u32, Vec<PresentMember>>,
@@ -86,6 +88,7 @@ impl RuleContext<'_> {
         let mut selection = Selection {
             matched: Vec::new(),
             refused,
+            waiting: Vec::new(),
             unwanted: present.keys().copied().filter(is_unwanted).collect(),
             present,
             version: publications.first().map_or(0, |found| found.version),
@@ -119,6 +122,9 @@ impl RuleContext<'_> {
             let lacks_identity = kind == UncapturedKind::Unpublished
                 && !info.has_identity
                 && has_old_rows(&chosen.rule);
+            if info.publication.is_some() {
+                selection.waiting.push((name.clone(), chosen.list_waiting(&info)));
+            }
             let mut member = self.choose_member(info, chosen, selection, &partitions);
             // Checking a filter costs queries, so the frequent, incomplete comparison skips it for
             // a table that is published as wanted.

@@ -7,10 +7,12 @@ use std::collections::BTreeSet;
 
 use postrider_core::{Error, Result};
 
+use crate::catalog::TableInfo;
 use crate::codes;
 use crate::config::TableConfigs;
 use crate::publication::comparison::Scope;
 use crate::publication::matched::MatchedTable;
+use crate::publication::selection::ChosenTable;
 use crate::rules::approval::opening::{self, NamedTables};
 use crate::rules::approval::{self, Approval};
 use crate::rules::{is_any_like, stored_rules};
@@ -56,7 +58,7 @@ pub(crate) async fn refuse_release(
     for table in context.select(Scope::All).await?.matched {
         let name = table.info.name();
         let rule = stored.tables.find(&[&name]).filter(|_| !is_any_like(&stored.exclude, &name));
-        let mut waiting = table.approve_all().list_new(&table.list_approved());
+        let mut waiting = table.chosen.list_waiting(&table.info);
         waiting.retain(|column| rule.is_some_and(|rule| rule.has_column(column)));
         if !waiting.is_empty() && !is_approved_now(&table) {
             return Err(Error::permanent(format!(
@@ -73,24 +75,41 @@ pub(crate) async fn refuse_release(
     Ok(())
 }
 
-impl MatchedTable {
-    /// Returns whether the table has an approval. One from a dump knows the table only by its name,
-    /// so it counts only for the table that the dump has published.
-    pub(crate) fn is_approved(&self) -> bool {
-        let approvals = &self.chosen.history.approvals;
-        !approvals.list_numbers().is_empty()
-            && (!approvals.is_restored || self.info.publication.is_some())
+impl ChosenTable {
+    /// Returns the table's approval. One from a dump knows the table only by its name, so it counts
+    /// only for the table that the dump has published.
+    fn find_approval(&self, info: &TableInfo) -> Option<&Approval> {
+        let approvals = &self.history.approvals;
+        let counts = !approvals.list_numbers().is_empty()
+            && (!approvals.is_restored || info.publication.is_some());
+        approvals.latest().filter(|_| counts)
     }
 
-    /// Returns the columns that are approved now.
-    pub(crate) fn list_approved(&self) -> BTreeSet<i16> {
-        let approvals = self.is_approved().then_some(&self.chosen.history.approvals);
-        approvals.map(|approvals| approvals.list_numbers()).unwrap_or_default()
+    /// Returns the columns that the table's rule would send, and that are not approved.
+    pub(crate) fn list_waiting(&self, info: &TableInfo) -> Vec<String> {
+        let all = Approval::new(info, &self.rule, &self.history);
+        all.list_new(&self.find_approval(info).map(|it| it.list_valid(info)).unwrap_or_default())
+    }
+}
+
+impl MatchedTable {
+    pub(crate) fn is_approved(&self) -> bool {
+        self.chosen.find_approval(&self.info).is_some()
+    }
+
+    /// Returns the columns that are not approved now, and are with the approval `new`.
+    pub(crate) fn list_added(&self, new: &Approval) -> Vec<String> {
+        let (mut waiting, valid) =
+            (self.chosen.list_waiting(&self.info), new.list_valid(&self.info));
+        waiting.retain(|name| {
+            self.info.find_column(name).is_some_and(|it| valid.contains(&it.number))
+        });
+        waiting
     }
 
     /// Returns the approval of all columns that the table's rule sends.
     pub(crate) fn approve_all(&self) -> Approval {
-        Approval::new(&self.info, &self.chosen.rule, &self.chosen.history.past)
+        Approval::new(&self.info, &self.chosen.rule, &self.chosen.history)
     }
 }
 
@@ -103,8 +122,13 @@ pub(crate) struct Approver {
 }
 
 impl Approver {
-    pub(crate) async fn read(context: &RuleContext<'_>, matched: &[MatchedTable]) -> Result<Self> {
-        if let Some(NamedTables { tables }) = NamedTables::read(context).await? {
+    /// `named` has the tables that the file has named, if the approvals have started.
+    pub(crate) async fn new(
+        context: &RuleContext<'_>,
+        named: Option<NamedTables>,
+        matched: &[MatchedTable],
+    ) -> Result<Self> {
+        if let Some(NamedTables { tables }) = named {
             return Ok(Self { is_first: false, known: tables });
         }
         let stored = stored_rules::find(context).await?;
@@ -114,12 +138,17 @@ impl Approver {
         })
     }
 
+    /// Returns the tables that `rules` or an earlier file name. A name is new only once, so a file
+    /// that is rolled back and forward approves nothing.
+    pub(crate) fn list_named(&self, rules: &TableConfigs) -> NamedTables {
+        NamedTables { tables: &self.known | &rules.list_exact() }
+    }
+
     /// Returns the table's next approval, or `None` if the table stays held back.
     pub(crate) fn approve(&self, table: &MatchedTable) -> Option<Approval> {
-        if table.is_approved() {
-            let old = &table.chosen.history.approvals;
+        if let Some(old) = table.chosen.find_approval(&table.info) {
             let mut new = table.approve_all().keep_known(old);
-            let former = old.find_former_filter(&table.info.name());
+            let former = table.chosen.history.approvals.find_former_filter(&table.info.name());
             new.filter = former.filter(|_| !table.chosen.is_exact).cloned().or(new.filter);
             return Some(new);
         }

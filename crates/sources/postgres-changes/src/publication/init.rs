@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use postrider_core::{Error, ErrorKind, Result};
+use postrider_postgres_session::ReadCell;
 
 use crate::catalog::history;
 use crate::config::TableConfigs;
@@ -20,6 +21,10 @@ use crate::shared::{RuleContext, SharedState};
 
 /// How many times `init` tries, if tables change between planning and running.
 const ATTEMPTS: usize = 3;
+
+/// Whether this role is a member of the owner of Postrider's tables. It locks nothing.
+const OWNS_RECORDS: &str = "SELECT pg_has_role(relowner, 'USAGE') FROM pg_class
+    WHERE relnamespace = to_regnamespace({schema_ident_text}) AND relname = 'change_setup'";
 
 /// Who runs `init`.
 #[derive(Clone, Copy)]
@@ -91,7 +96,8 @@ async fn try_once(shared: &SharedState, rules: &Arc<TableConfigs>, actor: Actor<
         opening::approve_published(&context).await?;
         approval::withdraw_approvals(&context).await?;
         selection = context.select_for_init().await?;
-        let approver = Approver::read(&context, &selection.matched).await?;
+        let known = NamedTables::read(&context).await?;
+        let approver = Approver::new(&context, known, &selection.matched).await?;
         if is_relay && (config.strict || !approver.is_first) {
             // The rules are stored, and every table stays as it is.
             selection.matched.clear();
@@ -99,8 +105,11 @@ async fn try_once(shared: &SharedState, rules: &Arc<TableConfigs>, actor: Actor<
         } else {
             // The LSN is read after the tables' columns, which the rule of approval relies on.
             let at = opening::read_log_end(connections).await?;
-            approvals = keep_approved(&mut selection.matched, at, &approver, actor);
-            named = Some(NamedTables { tables: rules.list_exact() });
+            let rows = shared.store.query("check the role", OWNS_RECORDS, &[]).await?;
+            let owns_records = rows.first().map(|row| row.cell(0)).transpose()? == Some(true);
+            let grant = Grant { actor, approver: &approver, at, owns_records };
+            approvals = grant.keep_approved(&mut selection.matched)?;
+            named = Some(approver.list_named(rules));
         }
     }
     let script = context.build_init(store, &selection).await?;
@@ -114,27 +123,42 @@ async fn try_once(shared: &SharedState, rules: &Arc<TableConfigs>, actor: Actor<
     Ok(())
 }
 
-/// Approves what `actor` may approve as of the LSN `at`, and keeps in `matched` only the tables
-/// that then have an approval. Returns the approvals to store.
-fn keep_approved(
-    matched: &mut Vec<MatchedTable>,
+/// Who approves, and as of which LSN.
+struct Grant<'a> {
+    actor: Actor<'a>,
+    approver: &'a Approver,
     at: u64,
-    approver: &Approver,
-    actor: Actor<'_>,
-) -> Vec<(u32, Approvals)> {
-    let mut approvals = Vec::new();
-    matched.retain(|table| {
-        let new =
-            if actor.approves(table) { Some(table.approve_all()) } else { approver.approve(table) };
-        let Some(new) = new else { return false };
-        let columns = new.list_new(&table.list_approved());
-        if let Actor::Person { report, .. } = actor
-            && !columns.is_empty()
-        {
-            report(approval::describe(&table.info.name(), &columns));
+    /// Whether the role owns Postrider's tables. Any other role may approve only its own tables.
+    owns_records: bool,
+}
+
+impl Grant<'_> {
+    /// Approves what the actor may approve, and keeps in `matched` only the tables that then have
+    /// an approval. Returns the approvals to store.
+    fn keep_approved(&self, matched: &mut Vec<MatchedTable>) -> Result<Vec<(u32, Approvals)>> {
+        let mut approvals = Vec::new();
+        let mut reports = Vec::new();
+        for table in std::mem::take(matched) {
+            let is_named = self.actor.approves(&table);
+            let new =
+                if is_named { Some(table.approve_all()) } else { self.approver.approve(&table) };
+            let Some(new) = new else { continue };
+            let columns = table.list_added(&new);
+            if !columns.is_empty() {
+                let text = approval::describe(&table.info.name(), &columns);
+                if !self.owns_records && !table.chosen.can_publish {
+                    return Err(Error::permanent(format!("this role may not approve {text}"))
+                        .with_remedy("run postrider init as the table's owner"));
+                }
+                reports.push(text);
+            }
+            let all = table.chosen.history.approvals.add(self.at, new);
+            approvals.extend(all.map(|all| (table.info.id, all)));
+            matched.push(table);
         }
-        approvals.extend(table.chosen.history.approvals.add(at, new).map(|it| (table.info.id, it)));
-        true
-    });
-    approvals
+        if let Actor::Person { report, .. } = self.actor {
+            reports.into_iter().for_each(report);
+        }
+        Ok(approvals)
+    }
 }

@@ -1,5 +1,7 @@
 //! Plans the statements that bring the publications in line with the `[[source.table]]` rules.
 
+use std::collections::{BTreeMap, HashMap};
+
 use futures_util::future::BoxFuture;
 use postrider_core::{Notice, Result};
 use postrider_postgres_session::{Connections, quote_identifier, quote_literal};
@@ -13,7 +15,8 @@ use crate::publication::matched::MatchedTable;
 use crate::publication::member::{self, Transition};
 use crate::publication::script::Script;
 use crate::publication::{COMMENT_SUFFIX, format_comment};
-use crate::rules::approval::{self, Approval};
+use crate::rules::approval::opening::{self, NamedTables, Opening};
+use crate::rules::approval::{self, Approval, Approvals};
 use crate::shared::RuleContext;
 use crate::{catalog, codes};
 
@@ -140,13 +143,11 @@ impl RuleContext<'_> {
     }
 
     async fn plan(&self) -> Result<Plan> {
-        let store = self.plan_store().await?;
+        let mut store = self.plan_store().await?;
         let mut selection = self.select_for_init().await?;
         let mut left_out = Vec::new();
         if self.protects() {
-            let approver = Approver::read(self, &selection.matched).await?;
-            let is_left_out = |table: &mut MatchedTable| !note_approval(table, &approver);
-            left_out.extend(selection.matched.extract_if(.., is_left_out));
+            store.extend(self.plan_approvals(&mut selection.matched, &mut left_out).await?);
         }
         let script = self.build_init(store, &selection).await?;
         let statements = script.list_statements();
@@ -166,21 +167,61 @@ impl RuleContext<'_> {
         let skipped = refused.into_iter().map(|one| one.problem).collect();
         Ok(Plan { statements, tables: tables.collect(), skipped })
     }
+
+    /// Returns the statements that store the first approval of each table that gets one. It moves
+    /// the tables that would stay without an approval from `matched` to `left_out`.
+    async fn plan_approvals(
+        &self,
+        matched: &mut Vec<MatchedTable>,
+        left_out: &mut Vec<MatchedTable>,
+    ) -> Result<Vec<String>> {
+        let Opening { approvals: opened, named } = opening::plan(self).await?;
+        // A relay has yet to narrow the approvals of an earlier release with `strict`.
+        let is_open = named.is_some() || opened.is_empty();
+        let stored = NamedTables::read(self).await?;
+        let before = stored.as_ref().map(|stored| stored.tables.clone());
+        let mut opened = HashMap::<u32, Approvals>::from_iter(opened);
+        let mut first = BTreeMap::new();
+        let is_first = |table: &&MatchedTable| table.chosen.history.approvals.is_empty();
+        let unapproved = Vec::from_iter(matched.iter().filter(is_first).map(|it| it.info.id));
+        for table in &mut *matched {
+            if let Some(approvals) = opened.remove(&table.info.id) {
+                table.chosen.history.approvals = approvals;
+            }
+        }
+        let approver = Approver::new(self, stored.or(named), matched).await?;
+        for mut table in std::mem::take(matched) {
+            let approval = approver.approve(&table);
+            note_approval(&mut table, approval.as_ref());
+            let Some(approval) = approval else {
+                left_out.push(table);
+                continue;
+            };
+            if unapproved.contains(&table.info.id) {
+                let all = Approvals { all: vec![(0, approval)], ..Approvals::default() };
+                first.insert(table.info.quote_name(), all);
+            }
+            matched.push(table);
+        }
+        let named = Some(approver.list_named(self.rules));
+        let named = named.filter(|it| is_open && before.as_ref() != Some(&it.tables));
+        if first.is_empty() && named.is_none() {
+            return Ok(Vec::new());
+        }
+        Ok(opening::format_script(self, &first, named.as_ref()).into())
+    }
 }
 
-/// Notes which columns a plain `init` would approve, and which would still wait. Returns whether
-/// the table would have an approval.
-fn note_approval(table: &mut MatchedTable, approver: &Approver) -> bool {
-    let approval = approver.approve(table);
-    let new = approval.as_ref().map(|it| it.list_new(&table.list_approved())).unwrap_or_default();
+/// Notes which columns a plain `init` would add with this `approval`, and which would still wait.
+fn note_approval(table: &mut MatchedTable, approval: Option<&Approval>) {
+    let new = approval.map(|it| table.list_added(it)).unwrap_or_default();
     if !new.is_empty() {
         let note = format!("postrider init would approve the columns {new:?}");
         table.notes.push(codes::TABLES_LIMITS.notice(note));
     }
-    let approved = approval.as_ref().map(Approval::list_numbers).unwrap_or_default();
+    let approved = approval.map(|it| it.list_valid(&table.info)).unwrap_or_default();
     let waiting = table.approve_all().list_new(&approved);
     if !waiting.is_empty() {
         table.notes.push(approval::describe_waiting(&table.info.name(), &waiting));
     }
-    approval.is_some()
 }

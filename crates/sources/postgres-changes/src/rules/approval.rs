@@ -8,9 +8,9 @@
 //! 1. A value belongs to the column that has had its name since before the change, and if there is
 //!    no such column, it can belong to any column that fits its place in the row, except one that
 //!    has had another name since before the change.
-//! 2. The value is sent only if every column that it can belong to is approved. It is sent in clear
-//!    text only if none of them is protected, and as a hash only if none of them is sent in clear
-//!    text.
+//! 2. The value is sent only if every column that it can belong to has been approved since before
+//!    the change, with the attributes that the value's type has. It is sent in clear text only if
+//!    none of them is protected, and as a hash only if none of them is sent in clear text.
 //! 3. Any other value is left out. A snapshot follows if the value can belong to an approved column
 //!    that still exists, and of which a snapshot would send more. One also follows each approval.
 //!
@@ -28,6 +28,7 @@
 //! rule (`dropped.rs`).
 
 mod dropped;
+mod filter;
 mod messages;
 #[cfg(test)]
 mod model;
@@ -44,6 +45,7 @@ use crate::catalog::TableInfo;
 use crate::config::TableConfig;
 use crate::publication::member::is_sent;
 use crate::rules::past::Column;
+pub(crate) use dropped::{DroppedTable, decide_dropped};
 pub(crate) use messages::{
     VALUES_LEFT_OUT, describe, describe_renamed, describe_waiting, format_command,
 };
@@ -55,6 +57,8 @@ pub(crate) use withdrawal::withdraw_approvals;
 pub(crate) struct Change<'a> {
     /// The names of the row's values, in the log's order.
     pub(crate) names: &'a [&'a str],
+    /// For each of `names`, the hash of the composite attributes that the value's type has now.
+    pub(crate) attributes: &'a [String],
     /// Those of `names` that the table's `[[source.table]]` rule would send.
     pub(crate) wanted: &'a [&'a str],
     /// Those of `wanted` that it would send as hashes.
@@ -75,6 +79,7 @@ pub(crate) struct PresentTable {
 
 struct PresentColumn {
     name: String,
+    attributes: String,
     is_published: bool,
     is_generated: bool,
     /// Whether the table's `[[source.table]]` rule would send the column.
@@ -97,6 +102,7 @@ impl PresentTable {
         for column in &info.columns {
             let present = PresentColumn {
                 name: column.name.clone(),
+                attributes: column.attributes.clone(),
                 is_published: column.is_published,
                 is_generated: !column.generated.is_empty(),
                 is_wanted: is_sent(info, rule, &column.name),
@@ -145,24 +151,20 @@ impl PresentTable {
 }
 
 /// What happens to a change.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Decision {
     /// The values with these names are sent, and all others are left out.
     pub(crate) names: Vec<String>,
     pub(crate) needs_snapshot: bool,
 }
 
-/// Applies the rule to a change. `present` is `None` if the table has been dropped.
+/// Applies the rule to a change of a table that still exists.
 pub(crate) fn decide(
     approvals: &Approvals,
     change: &Change<'_>,
-    present: Option<&PresentTable>,
+    present: &PresentTable,
 ) -> Decision {
     let relevant = approvals.select_relevant(change.commit);
-    let Some(present) = present else {
-        let names = dropped::select_by_name(change, &relevant.since, &approvals.refused);
-        return Decision { names, needs_snapshot: false };
-    };
     let order = ColumnOrder::new(relevant.before, present);
     let mut names = Vec::new();
     let mut needs_snapshot = false;
@@ -173,7 +175,11 @@ pub(crate) fn decide(
             None => present.remove_settled(order.list_fitting(index, change.names.len())),
         };
         let mut approved = possible.clone();
-        approved.retain(|number| relevant.is_approved(*number));
+        approved.retain(|number| {
+            let column = present.columns.get(number);
+            let fits = |it: &Approval| column.is_none_or(|own| it.fits(*number, &own.attributes));
+            relevant.find(*number).is_some_and(fits)
+        });
         let may_withhold = present.can_send_more(&approved, change, name);
         needs_snapshot |= may_withhold;
         if !change.wanted.contains(&name) {
@@ -182,7 +188,9 @@ pub(crate) fn decide(
         // Sentence 2.
         let may_expose = !change.hashed.contains(&name)
             && possible.iter().any(|number| present.protected.contains(number));
-        if !possible.is_empty() && approved == possible && !may_expose && !may_withhold {
+        let is_allowed = approved == possible
+            && possible.iter().all(|number| relevant.allows(*number, &change.attributes[index]));
+        if !possible.is_empty() && is_allowed && !may_expose && !may_withhold {
             names.push(name.to_owned());
             continue;
         }

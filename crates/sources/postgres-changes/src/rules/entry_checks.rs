@@ -69,6 +69,12 @@ pub(crate) async fn list_tables(context: &RuleContext<'_>) -> Result<Vec<TableCo
     connections.query("list the columns", TABLES, &params).await?.iter().map(parse_row).collect()
 }
 
+/// Returns the system identifier of the cluster, in which the tables' `oid`s are valid.
+pub(crate) async fn read_system(context: &RuleContext<'_>) -> Result<u64> {
+    let rows = context.connections.query("identify the server", SYSTEM, &[]).await?;
+    Ok(only_row(&rows)?.cell::<i64>(0)?.cast_unsigned())
+}
+
 /// A table whose rows would be sent, and the `[[source.table]]` rule that applies to it.
 struct SentTable<'a> {
     table: &'a TableColumns,
@@ -118,8 +124,7 @@ impl RuleContext<'_> {
             return Ok(checked);
         }
         let tables = list_tables(self).await?;
-        let rows = self.connections.query("identify the server", SYSTEM, &[]).await?;
-        let system = only_row(&rows)?.cell::<i64>(0)?.cast_unsigned();
+        let system = read_system(self).await?;
         checked.protected.system = system;
         self.check_exclude(stored, &tables)?;
         checked.protected.names = self.list_protected_names(stored, system, &tables);
@@ -233,8 +238,7 @@ impl RuleContext<'_> {
         system: u64,
         tables: &[TableColumns],
     ) -> BTreeMap<u32, String> {
-        let is_protected =
-            |name: &&str| self.rules.find(&[name]).is_some_and(TableConfig::is_protective);
+        let is_protected = |name: &&str| self.rules.is_protective(name);
         let find = |table: &TableColumns| {
             let former = stored.map_or("", |stored| stored.find_protected_name(system, table.id));
             let present = table.root.as_deref().unwrap_or(&table.name);

@@ -175,6 +175,11 @@ impl TableConfigs {
         !exclude.is_empty() || self.0.iter().any(TableConfig::is_protective)
     }
 
+    /// Returns whether the rule for a table of this name keeps any column or row from consumers.
+    pub(crate) fn is_protective(&self, name: &str) -> bool {
+        self.find(&[name]).is_some_and(TableConfig::is_protective)
+    }
+
     /// Returns the tables that the `[[source.table]]` rules name without a pattern.
     pub(crate) fn list_exact(&self) -> BTreeSet<String> {
         self.0.iter().filter(|rule| !rule.is_pattern()).map(|rule| rule.name.clone()).collect()

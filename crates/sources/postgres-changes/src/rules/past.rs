@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::catalog::history::{self, TableHistory};
 use crate::config::TableConfig;
-use crate::rules::entry_checks::{TableColumns, list_tables};
-use crate::rules::is_any_like;
+use crate::rules::entry_checks::{TableColumns, list_tables, read_system};
+use crate::rules::{is_any_like, stored_rules};
 use crate::shared::RuleContext;
 
 /// A column's number and name. The number survives a rename, but not a dump and restore.
@@ -27,6 +27,9 @@ pub(crate) struct Past {
     pub(crate) names: BTreeSet<String>,
     /// Each column that has had a name in `hide` or `hash`, with that name.
     pub(crate) protected: BTreeSet<Column>,
+    /// The name under which the stored rules have last protected the table. They know the table by
+    /// its `oid`, so only this copy survives a restore.
+    pub(crate) protected_as: String,
     /// The table's name at the last check, which reveals a rename. `columns` has its columns at
     /// that check, to recognise them after a restore.
     seen_as: String,
@@ -46,7 +49,7 @@ impl Past {
         }
         // The empty `seen_as` makes the next call of `record` store this value again, for the
         // restored database.
-        Self { names: self.names, protected, seen_as: String::new(), columns: restored.to_vec() }
+        Self { protected, seen_as: String::new(), columns: restored.to_vec(), ..self }
     }
 
     /// Returns the numbers that a column may have after a restore.
@@ -99,9 +102,7 @@ fn extend(
     let followed = history.past.names.iter().filter_map(|name| renames.get(name.as_str()));
     past.names.extend(followed.map(|name| (*name).to_owned()));
     // The table's present name and those of the tables above it count if they are guarded now.
-    let is_guarded = |name: &&String| {
-        is_any_like(exclude, name) || rules.find(&[name]).is_some_and(TableConfig::is_protective)
-    };
+    let is_guarded = |name: &&String| is_any_like(exclude, name) || rules.is_protective(name);
     let present = [&table.name].into_iter().chain(&history.levels).chain(&history.parents);
     past.names.extend(present.filter(is_guarded).cloned());
     // Nothing is stored for a table that was never excluded or protected.
@@ -148,9 +149,13 @@ pub(crate) async fn record(context: &RuleContext<'_>) -> Result<()> {
         }
         column_renames.extend(list_column_renames(table, past));
     }
+    let (stored, system) = (stored_rules::find(context).await?, read_system(context).await?);
     let mut changed = Vec::new();
     for (table, history) in &known {
-        let past = extend(table, history, (&renames, &column_renames), context);
+        let mut past = extend(table, history, (&renames, &column_renames), context);
+        let name = stored.as_ref().map_or("", |it| it.find_protected_name(system, table.id));
+        let found = [name, &past.protected_as].into_iter().find(|name| rules.is_protective(name));
+        past.protected_as = found.unwrap_or_default().to_owned();
         if past != history.past {
             changed.push((table.id, past));
         }

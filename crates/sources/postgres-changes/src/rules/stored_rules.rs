@@ -29,17 +29,14 @@ const LOAD: &str = "SELECT s.xmin::text, CASE WHEN s.xmin::text <> $1 THEN s.sta
     FROM {schema}.change_setup AS s
     WHERE s.outbox = {outbox_text} AND s.kind = 'entries' AND s.relation = 0";
 
-/// Stores the `[[source.table]]` rules, and locks only their row. It does nothing without
-/// Postrider's tables, because no relay can run then.
-const STORE: &str = "DO $do$
+/// Runs `{statements}` and makes them durable. It does nothing without Postrider's tables, because
+/// no relay can run then.
+const IF_INSTALLED: &str = "DO $do$
 BEGIN
     IF EXISTS (SELECT FROM pg_class
         WHERE relnamespace = to_regnamespace({schema_ident_text}) AND relname = 'change_setup')
     THEN
-        INSERT INTO {schema}.change_setup AS s (outbox, kind, relation, state)
-        VALUES ({outbox_text}, 'entries', 0, current_setting('postrider.entries')::json)
-        ON CONFLICT (outbox, kind, relation) DO UPDATE SET state = excluded.state
-        WHERE s.state::text <> excluded.state::text;{end_approvals}
+        {statements};
         IF current_setting('synchronous_commit') = 'off' THEN
             SET LOCAL synchronous_commit = local;
         END IF;
@@ -47,10 +44,16 @@ BEGIN
 END
 $do$";
 
+/// Stores the `[[source.table]]` rules, and locks only their row.
+const STORE: &str = "INSERT INTO {schema}.change_setup AS s (outbox, kind, relation, state)
+        VALUES ({outbox_text}, 'entries', 0, current_setting('postrider.entries')::json)
+        ON CONFLICT (outbox, kind, relation) DO UPDATE SET state = excluded.state
+        WHERE s.state::text <> excluded.state::text";
+
 /// Lets rules that protect nothing end the approvals. Later protection then starts with what is
 /// being sent.
-const END_APPROVALS: &str = "
-        DELETE FROM {schema}.change_setup WHERE outbox = {outbox_text} AND kind = 'approving';";
+const END_APPROVALS: &str = ";
+        DELETE FROM {schema}.change_setup WHERE outbox = {outbox_text} AND kind = 'approving'";
 
 /// The number and name of each column that was in `hide` or `hash` when the `[[source.table]]`
 /// rules were stored. A sink that first sees a table after a column's rename learns from this which
@@ -187,9 +190,13 @@ pub(crate) fn format_store(
     protected: &ProtectedColumns,
 ) -> [String; 2] {
     let text = quote_literal(&json!({ "rules": rules, "protected": protected }).to_string());
-    let store =
-        STORE.replace("{end_approvals}", if context.protects() { "" } else { END_APPROVALS });
-    [format!("SET LOCAL postrider.entries = {text}"), context.names.fill(&store)]
+    let store = [STORE, if context.protects() { "" } else { END_APPROVALS }].concat();
+    [format!("SET LOCAL postrider.entries = {text}"), format_if_installed(context, &store)]
+}
+
+/// Returns one statement that runs `statements` if Postrider's tables exist.
+pub(crate) fn format_if_installed(context: &RuleContext<'_>, statements: &str) -> String {
+    context.names.fill(&IF_INSTALLED.replace("{statements}", statements))
 }
 
 /// Reads the stored `[[source.table]]` rules. Returns `known` itself while its revision is current.

@@ -45,6 +45,8 @@ pub(crate) struct TableState {
     /// The numbers of the approved columns at the last catalog poll, if an approval was needed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) approved: Option<BTreeSet<i16>>,
+    /// The LSN from which the newest of those columns is approved.
+    pub(crate) approved_at: u64,
     /// The position at which the columns or the format of the table's key last changed. Older keys
     /// in `change_key` have the former columns or format.
     pub(crate) key_since: Option<Position>,

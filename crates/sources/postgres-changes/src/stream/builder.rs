@@ -13,7 +13,7 @@ mod approved;
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use postrider_core::{ConsumerName, Result, lock};
 use postrider_postgres_replication::Lsn;
@@ -34,6 +34,7 @@ use crate::table::names::fill_topic;
 use crate::table::topics::{TableTopic, TopicOwners};
 use crate::table::{Table, to_relation};
 pub(super) use approved::Omission;
+use approved::Sightings;
 
 /// Where the rows come from for which a table is built.
 #[derive(Clone, Copy)]
@@ -60,8 +61,9 @@ pub(super) struct BuiltTable {
     /// `None` if no `[[source.table]]` rule matches, or if the key is not approved.
     pub(super) table: Option<Arc<Table>>,
     pub(super) omission: Option<Omission>,
-    /// Whether a value is left out only because the log does not tell its column.
-    pub(super) is_in_doubt: bool,
+    /// If set, the table is right only for the changes that had committed when it was built, and
+    /// that commit before this LSN.
+    pub(super) valid_until: Option<Lsn>,
 }
 
 /// Applies the `[[source.table]]` rules to tables, and runs every check that must pass before a row
@@ -84,6 +86,9 @@ pub(super) struct TableBuilder {
     /// The parents, former names and approved columns of the published tables, as of the last
     /// catalog poll.
     pub(super) histories: HashMap<u32, TableHistory>,
+    sightings: Mutex<Sightings>,
+    /// For each table, the values that were left out at its last warning.
+    left_out: Mutex<HashMap<u32, Vec<String>>>,
 }
 
 impl TableBuilder {
@@ -99,6 +104,8 @@ impl TableBuilder {
             edition: Edition::default(),
             topics: TopicOwners::default(),
             histories: HashMap::new(),
+            sightings: Mutex::default(),
+            left_out: Mutex::default(),
         }
     }
 
@@ -116,6 +123,11 @@ impl TableBuilder {
     pub(super) fn list_approved(&self, id: u32) -> Option<BTreeSet<i16>> {
         let history = self.histories.get(&id).filter(|_| self.needs_approval())?;
         Some(history.find_approvals().list_numbers())
+    }
+
+    /// Returns the LSN from which the table's newest column is approved, or 0.
+    pub(super) fn find_last_start(&self, id: u32) -> u64 {
+        self.histories.get(&id).and_then(|it| it.find_approvals().list_starts().max()).unwrap_or(0)
     }
 
     pub(super) fn has_new_rules(&self) -> bool {
@@ -177,6 +189,10 @@ impl TableBuilder {
                     || known.past.names != history.past.names
                     || known.find_approvals().list_numbers()
                         != history.find_approvals().list_numbers()
+                    || known
+                        .find_approvals()
+                        .list_starts()
+                        .ne(history.find_approvals().list_starts())
             }) {
                 changed.push(*id);
             }
@@ -186,6 +202,8 @@ impl TableBuilder {
         {
             history::prune(store.connections(), store.names()).await?;
         }
+        lock(&self.sightings).retain(|id, _| histories.contains_key(id));
+        lock(&self.left_out).retain(|id, _| histories.contains_key(id));
         self.histories = histories;
         Ok(changed)
     }
@@ -237,9 +255,11 @@ impl TableBuilder {
     }
 
     /// Returns the name under which the last `init` or `reload` found the table protected.
-    fn find_protected_name(&self, id: u32) -> String {
+    fn find_protected_name(&self, id: u32, history: &TableHistory) -> String {
         let stored = self.shared.stored_rules();
-        stored.as_ref().map_or("", |stored| stored.find_protected_name(self.system, id)).to_owned()
+        let Some(stored) = stored.as_deref() else { return String::new() };
+        let names = [stored.find_protected_name(self.system, id), &history.past.protected_as];
+        names.into_iter().find(|name| stored.tables.is_protective(name)).unwrap_or("").to_owned()
     }
 
     /// Collects all names by which a table finds its `[[source.table]]` rule, and the key that was
@@ -259,7 +279,7 @@ impl TableBuilder {
                 name,
                 root,
                 find_first_name(&id).unwrap_or_default(),
-                self.find_protected_name(id),
+                self.find_protected_name(id, history),
             ],
             parents: history.parents.iter().cloned().chain(renamed).collect(),
             levels: history.levels.iter().cloned().collect(),
@@ -296,7 +316,10 @@ impl TableBuilder {
         let own = states.get(&id).and_then(|state| state.metadata.as_ref());
         let mut all = states.values().filter_map(|state| state.metadata.as_ref());
         let seen = own.or_else(|| all.find(|other| other.name == names.own[0]));
-        TablePast { schema, protected, key: seen.map(|seen| seen.key.clone()).unwrap_or_default() }
+        let columns = own.iter().flat_map(|own| &own.columns);
+        let columns = columns.map(|(number, column)| (*number, column.name.clone())).collect();
+        let key = seen.map(|seen| seen.key.clone()).unwrap_or_default();
+        TablePast { schema, protected, key, columns }
     }
 
     /// Builds a table as the catalog describes it. Returns `None` if no `[[source.table]]` rule

@@ -19,7 +19,8 @@ use postrider_postgres_replication::pgoutput::Message;
 use super::Stream;
 use super::builder::BuiltTable;
 use super::filter::{Rows, to_rows};
-use super::log::{ChangePart, describe_stray_message};
+use super::log::{ChangePart, describe_stray_message, take_snapshot};
+use super::relations::Validity;
 use super::rows::{Crossing, encode, refuse_without_key};
 use crate::envelope::RowChange;
 use crate::session;
@@ -49,12 +50,12 @@ impl Stream<'_> {
             // look dropped, so that nothing would check its names in `hide` and `hash`.
             self.log.wait_until_open_visible(connections).await?;
         }
-        let end = self.log.check_visibility(connections).await?;
+        let (snapshot, end) = take_snapshot(connections).await?;
         let current = self.shared.describe(&[id]).await?;
         let relation = self.relations.get(id)?;
         let at = self.log.transaction()?.commit;
         let states = &self.tables.states;
-        let BuiltTable { table, omission, is_in_doubt } =
+        let BuiltTable { table, omission, valid_until } =
             self.builder.build_from_log(states, (relation, at), current.first()).await?;
         if table.is_none() && current.first().is_none_or(|info| info.publication.is_none()) {
             tracing::warn!(
@@ -66,13 +67,16 @@ impl Stream<'_> {
         if let Some(omission) = omission {
             self.tables.read_incomplete(id, omission, &mut self.snapshots, &mut self.pages);
         }
-        // The log announces neither the end of a doubt nor a change of a composite type. A table
-        // that depends on either is built again once the stream has passed the log's present end.
+        // The log does not announce a change of a composite type. A table that depends on one is
+        // built again once the stream has passed the log's present end.
         let has_composite = table.as_ref().is_some_and(|table| {
             !table.is_debezium && table.columns.iter().any(|column| column.kind.has_attributes())
         });
-        let may_change = is_in_doubt || has_composite;
-        self.relations.set_table(id, table.clone(), may_change.then_some(end));
+        let validity = match valid_until {
+            Some(until) => Some(Validity { until: until.min(end), snapshot: Some(snapshot) }),
+            None => has_composite.then_some(Validity { until: end, snapshot: None }),
+        };
+        self.relations.set_table(id, table.clone(), validity);
         Ok(table)
     }
 
@@ -85,7 +89,7 @@ impl Stream<'_> {
         if open.commit < self.pages.position.lsn {
             return Ok(None);
         }
-        let table = match self.relations.find_table(id, self.log.received_lsn())? {
+        let table = match self.relations.find_table(id, self.log.transaction()?)? {
             Some(table) => table,
             None => Box::pin(self.build_from_relation(id)).await?,
         };

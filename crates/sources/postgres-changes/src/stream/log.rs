@@ -279,7 +279,7 @@ impl LogState {
 }
 
 /// Returns a new database snapshot, and the LSN at which the log ends.
-async fn take_snapshot(connections: &Connections) -> Result<(Snapshot, Lsn)> {
+pub(super) async fn take_snapshot(connections: &Connections) -> Result<(Snapshot, Lsn)> {
     let sql = "SELECT pg_current_snapshot()::text, pg_current_wal_insert_lsn()::text";
     let rows = connections.query("take a snapshot", sql, &[]).await?;
     let row = only_row(&rows)?;

@@ -9,11 +9,20 @@ use std::sync::Arc;
 use postrider_core::{ConsumerName, Result};
 use postrider_postgres_replication::Lsn;
 use postrider_postgres_replication::pgoutput::Relation;
+use postrider_postgres_session::log::Snapshot;
 
 use super::filter::RowFilter;
-use super::log::describe_stray_message;
+use super::log::{Transaction, describe_stray_message, is_visible};
 use super::old_rows::PartitionIdentities;
 use crate::table::Table;
+
+/// The changes for which a table was built.
+pub(super) struct Validity {
+    /// They commit before this LSN.
+    pub(super) until: Lsn,
+    /// If set, it sees their transactions. One that it does not see may have altered a type.
+    pub(super) snapshot: Option<Snapshot>,
+}
 
 /// A table as the log last described it.
 struct RelationState {
@@ -22,10 +31,8 @@ struct RelationState {
     /// `[[source.table]]` rule matches.
     table: Option<Option<Arc<Table>>>,
     is_schema_sent: bool,
-    /// If set, the table is built again once the stream reaches this LSN, where the log ended when
-    /// the table was built. The log announces neither a change of a composite type nor that a
-    /// value's column has become certain.
-    valid_until: Option<Lsn>,
+    /// If set, the table is built again for any change that this does not cover.
+    validity: Option<Validity>,
     /// The `[[source.table]]` rule's filter, which is compiled at the table's first change.
     filter: Option<Box<RowFilter>>,
 }
@@ -45,7 +52,7 @@ impl Relations {
             relation,
             table: None,
             is_schema_sent: false,
-            valid_until: None,
+            validity: None,
             filter: None,
         };
         self.by_id.insert(state.relation.id, state);
@@ -60,15 +67,22 @@ impl Relations {
     pub(super) fn find_table(
         &self,
         id: u32,
-        received_lsn: Lsn,
+        open: &Transaction,
     ) -> Result<Option<Option<Arc<Table>>>> {
         let state = self.by_id.get(&id).ok_or_else(describe_stray_message)?;
-        let is_current = state.valid_until.is_none_or(|until| received_lsn < until);
+        let is_current = state.validity.as_ref().is_none_or(|Validity { until, snapshot }| {
+            open.commit < *until && snapshot.as_ref().is_none_or(|it| is_visible(it, open.xid))
+        });
         Ok(if is_current { state.table.clone() } else { None })
     }
 
-    pub(super) fn set_table(&mut self, id: u32, table: Option<Arc<Table>>, until: Option<Lsn>) {
-        self.by_id.entry(id).and_modify(|one| (one.table, one.valid_until) = (Some(table), until));
+    pub(super) fn set_table(
+        &mut self,
+        id: u32,
+        table: Option<Arc<Table>>,
+        validity: Option<Validity>,
+    ) {
+        self.by_id.entry(id).and_modify(|one| (one.table, one.validity) = (Some(table), validity));
     }
 
     /// Makes the table's next change build the table again.

@@ -14,6 +14,7 @@ use postrider_postgres_replication::pgoutput::Relation;
 use super::renames::has_column;
 use crate::catalog::TableInfo;
 use crate::config::TableConfig;
+use crate::rules::past::Column;
 use crate::session::state::TableSchema;
 
 /// What is known of a table's earlier columns and key.
@@ -25,6 +26,8 @@ pub(crate) struct TablePast {
     pub(crate) protected: BTreeSet<String>,
     /// The table's key at the last catalog poll, or else the key of a table of the same name.
     pub(crate) key: Vec<String>,
+    /// The table's columns at the last catalog poll.
+    pub(crate) columns: Vec<Column>,
 }
 
 impl TablePast {

@@ -270,3 +270,32 @@ async fn a_state_without_a_footprint_gets_one_and_nothing_else() {
     run_while_stopped(&fixture, &mut consumer, "DROP TABLE parted_1").await;
     assert!(settle(&mut consumer).await.contains(&"read public.parted".to_owned()));
 }
+
+#[tokio::test]
+async fn a_row_that_is_deleted_while_its_partition_is_detached_leaves_the_copy() {
+    let tables = "CREATE TABLE items (id int PRIMARY KEY) PARTITION BY RANGE (id);
+        CREATE TABLE part PARTITION OF items DEFAULT; INSERT INTO items VALUES (1), (2), (3)";
+    let fixture = Fixture::new(tables).await;
+    let config = configure([items()]).partition_name(PartitionName::Leaf);
+    let mut consumer = fixture.start(config).await;
+    consumer.take(3).await;
+    let is_released = "SELECT count(*) = 0 FROM postrider.change_state
+        WHERE state ->> 'membership' IS NOT NULL";
+    for (id, is_noticed) in [(1, false), (2, true)] {
+        consumer.finish_snapshots().await;
+        let detach =
+            format!("ALTER TABLE items DETACH PARTITION part; DELETE FROM part WHERE id = {id}");
+        let attach = "ALTER TABLE items ATTACH PARTITION part DEFAULT";
+        if is_noticed {
+            fixture.sql.run(&detach).await;
+            while fixture.sql.read(is_released).await != "true" {
+                consumer.step().await.unwrap();
+            }
+            fixture.sql.run(attach).await;
+        } else {
+            fixture.sql.run(&format!("{detach}; {attach}")).await;
+        }
+        while consumer.take_ops(1).await != ["read 3"] {}
+        assert_eq!(consumer.replica, fixture.read_rows("items").await);
+    }
+}

@@ -29,6 +29,8 @@ struct ModelColumn {
     is_private: bool,
     /// What the last approval that saw the column has decided.
     is_approved: bool,
+    /// The LSN of the column's approval, or 0 for the table's first approval.
+    approved_at: u64,
     /// Whether the last approval that saw the column had it in `hash`.
     is_hashed: bool,
     /// The LSN of the last migration that touched the column.
@@ -94,6 +96,7 @@ impl Model {
             is_dropped: false,
             is_private,
             is_approved: false,
+            approved_at: 0,
             is_hashed: false,
             altered_at,
         };
@@ -145,6 +148,9 @@ impl Model {
         self.hashed.clear();
         for (number, column) in self.columns.iter_mut().filter(|(_, one)| !one.is_dropped) {
             column.is_private |= self.rng.random_bool(0.05);
+            if !column.is_approved && !self.approvals.is_empty() {
+                column.approved_at = self.lsn;
+            }
             column.is_approved = !column.is_private;
             column.is_hashed |= self.rng.random_bool(0.1);
             self.hashed.extend((column.is_approved && column.is_hashed).then_some(column.name));
@@ -184,6 +190,7 @@ impl Model {
             let is_settled = self.columns[&number].altered_at < horizon;
             let column = PresentColumn {
                 name: name.to_owned(),
+                attributes: String::new(),
                 is_published: true,
                 is_generated: false,
                 is_wanted: !self.hidden.contains(&name),
@@ -195,9 +202,10 @@ impl Model {
         let names = Vec::from_iter(row.values.iter().map(|(_, name)| *name));
         let mut wanted = names.clone();
         wanted.retain(|name| !self.hidden.contains(name));
+        let (attributes, commit) = (&vec![String::new(); names.len()], row.commit);
         let change =
-            Change { names: &names, wanted: &wanted, hashed: &self.hashed, commit: row.commit };
-        decide(&self.approvals, &change, Some(&present))
+            Change { names: &names, attributes, wanted: &wanted, hashed: &self.hashed, commit };
+        decide(&self.approvals, &change, &present)
     }
 
     /// Returns the columns whose values are done with: a snapshot would send no more of them.
@@ -206,8 +214,9 @@ impl Model {
         let mut done = Vec::new();
         for (number, name) in &row.values {
             let is_sent = sent.iter().any(|one| one == name);
+            let column = &self.columns[number];
             assert!(
-                !is_sent || self.columns[number].is_approved,
+                !is_sent || column.is_approved && column.approved_at <= row.commit,
                 "a value of the unapproved column {number} has left as {name:?}, after:\n{}",
                 self.history.join("\n")
             );
@@ -217,7 +226,6 @@ impl Model {
                 self.history.join("\n")
             );
             // The model leaves out the snapshot that follows an edit of `hide` or `hash`.
-            let column = &self.columns[number];
             let is_hashed_now = self.hashed.contains(&column.name);
             let is_hidden_now =
                 self.hidden.contains(&column.name) || column.is_hashed && !is_hashed_now;

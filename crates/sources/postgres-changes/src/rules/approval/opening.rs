@@ -4,22 +4,22 @@
 //! Invariant: this happens once, and approves nothing that was withheld. The row of the kind
 //! `approving` in `change_setup` says that it has happened, and is written last.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use postrider_core::Result;
-use postrider_postgres_session::{Connections, ReadCell, only_row};
+use postrider_postgres_session::{Connections, ReadCell, only_row, quote_literal};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio_postgres::types::Type;
 
-use super::Approval;
+use super::{Approval, Approvals};
 use crate::catalog::{self, TableInfo, history, parse_row};
 use crate::config::TableConfig;
 use crate::edition::Edition;
 use crate::publication::{member, selection};
 use crate::rules::past::Column;
 use crate::rules::stored_rules;
-use crate::session::state::TableSchema;
+use crate::session::state::{TableSchema, TableState};
 use crate::shared::RuleContext;
 
 const LOAD: &str = "SELECT s.state::text FROM {schema}.change_setup AS s
@@ -31,15 +31,21 @@ const STORE: &str = "INSERT INTO {schema}.change_setup (outbox, kind, relation, 
     ON CONFLICT (outbox, kind, relation) DO UPDATE SET state = excluded.state";
 
 /// Lists what each sink has last sent of each table. A partition counts for its partitioned table.
-const SENT: &str = "SELECT (s.state -> 'schema')::text,
-        coalesce(pg_partition_root(s.relation)::oid, s.relation)
-    FROM {schema}.change_state AS s
-    WHERE s.outbox = {outbox_text} AND json_typeof(s.state -> 'schema') = 'object'";
+const SENT: &str = "SELECT s.state::text,
+        coalesce(pg_partition_root(s.relation)::oid, s.relation), s.relation
+    FROM {schema}.change_state AS s WHERE s.outbox = {outbox_text} AND s.relation <> 0";
 
-/// The tables that the file has named at the last `init`. Any other name in it is new.
+/// The tables that a file has ever named at an `init`. Any other name is new.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct NamedTables {
     pub(crate) tables: BTreeSet<String>,
+}
+
+/// The approvals with which a source starts.
+#[derive(Default)]
+pub(crate) struct Opening {
+    pub(crate) approvals: Vec<(u32, Approvals)>,
+    pub(crate) named: Option<NamedTables>,
 }
 
 impl NamedTables {
@@ -60,20 +66,46 @@ impl NamedTables {
     }
 }
 
-/// Approves what the rules send of each published table, if they or the stored rules protect
-/// anything, and the approvals have not started.
+/// Returns the statements by which a script stores the `named` tables, and the `approvals` of those
+/// tables that have none when it runs. They are given by the tables' quoted names.
+pub(crate) fn format_script(
+    context: &RuleContext<'_>,
+    approvals: &BTreeMap<String, Approvals>,
+    named: Option<&NamedTables>,
+) -> [String; 3] {
+    let set = |name, value: Value| {
+        format!("SET LOCAL postrider.{name} = {}", quote_literal(&value.to_string()))
+    };
+    let mut statements = vec![history::format_first_approvals()];
+    statements.extend(named.map(|_| STORE.replace("$1", "current_setting('postrider.named')")));
+    let store = stored_rules::format_if_installed(context, &statements.join(";\n    "));
+    [set("approvals", json!(approvals)), set("named", json!(named)), store]
+}
+
+/// Stores what [`plan`] returns.
 pub(crate) async fn approve_published(context: &RuleContext<'_>) -> Result<()> {
+    let Opening { approvals, named } = plan(context).await?;
+    history::store(context.connections, context.names, "approved", &approvals).await?;
+    match named {
+        Some(named) => named.store(context).await,
+        None => Ok(()),
+    }
+}
+
+/// Approves what the rules send of each published table, if they or the stored rules protect
+/// anything, and the approvals have not started. It stores nothing.
+pub(crate) async fn plan(context: &RuleContext<'_>) -> Result<Opening> {
     let RuleContext { connections, names, config, .. } = *context;
     let stored = stored_rules::find(context).await?;
     let is_protected = context.protects() || stored.as_ref().is_some_and(|it| it.protects());
     if !is_protected || NamedTables::read(context).await?.is_some() {
-        return Ok(());
+        return Ok(Opening::default());
     }
     let publications = config.list_publications();
     let present = member::list_present(connections, &publications).await?;
     let ids = Vec::from_iter(present.keys().copied());
-    if ids.is_empty() {
-        return Ok(());
+    if ids.is_empty() || !history::has_records(connections, names).await? {
+        return Ok(Opening::default());
     }
     // With `strict`, every release has needed approvals, so no column is added to them.
     let was_strict = stored.as_ref().is_some_and(|stored| stored.is_strict());
@@ -89,37 +121,41 @@ pub(crate) async fn approve_published(context: &RuleContext<'_>) -> Result<()> {
     for info in &published {
         let Some(history) = histories.get(&info.id) else { continue };
         let rule = chosen.get(&info.id).map_or(&any_rule, |chosen| &chosen.rule);
-        let mut new = Approval::new(info, rule, &history.past);
+        let mut new = Approval::new(info, rule, history);
+        let states = || sent.get(&info.id).into_iter().flatten();
+        // A sink's filter may have followed the rename of a column.
+        let filters = states().filter(|it| it.0 == info.id).filter_map(|it| it.1.filter.as_ref());
+        let bound = filters.filter(|it| it.condition == rule.filter).flat_map(|it| &it.columns);
+        if let Some(filter) = &mut new.filter {
+            let renamed =
+                bound.filter(|it| it.find(&info.columns).is_some_and(|c| c.name != it.name));
+            filter.columns.extend(renamed.map(|it| (it.name.clone(), it.number)));
+        }
         let is_withheld = |(number, name): &Column| {
             let is_named = info.is_key(name) || rule.list_named().any(|(_, own)| own == name);
-            let mut schemas = sent.get(&info.id).into_iter().flatten();
+            let mut schemas = states().filter_map(|(_, state)| state.schema.as_ref());
             present[&info.id].iter().any(|member| member.lacks(*number))
                 || !is_named && schemas.any(|schema| is_suspect(name, schema, info))
         };
         if was_strict {
             let Some(old) = history.approvals.latest() else { continue };
-            if !old.columns.iter().any(is_withheld) {
-                continue;
-            }
-            new = new.keep_known(&history.approvals);
+            let attributes = old.attributes.clone().or(new.attributes);
+            new = Approval { attributes, filter: old.filter.clone().or(new.filter), ..old.clone() };
         }
         new.columns.retain(|column| !is_withheld(column));
         approvals.extend(history.approvals.add(at, new).map(|all| (info.id, all)));
     }
-    history::store(connections, names, "approved", &approvals).await?;
-    if was_strict {
-        return Ok(());
-    }
     let mut tables = stored.map(|stored| stored.tables.list_exact()).unwrap_or_default();
     tables.extend(published.iter().map(|info| info.name()));
-    NamedTables { tables }.store(context).await
+    Ok(Opening { approvals, named: (!was_strict).then_some(NamedTables { tables }) })
 }
 
-async fn list_sent(context: &RuleContext<'_>) -> Result<HashMap<u32, Vec<TableSchema>>> {
+/// Returns the sinks' states of each table and its partitions, each with its own table's `oid`.
+async fn list_sent(context: &RuleContext<'_>) -> Result<HashMap<u32, Vec<(u32, TableState)>>> {
     let RuleContext { connections, names, .. } = *context;
-    let mut all = HashMap::<u32, Vec<TableSchema>>::new();
+    let mut all = HashMap::<u32, Vec<_>>::new();
     for row in connections.query("read what the sinks have sent", &names.fill(SENT), &[]).await? {
-        all.entry(row.cell(1)?).or_default().push(parse_row(&row)?);
+        all.entry(row.cell(1)?).or_default().push((row.cell(2)?, parse_row(&row)?));
     }
     Ok(all)
 }

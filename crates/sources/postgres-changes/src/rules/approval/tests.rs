@@ -1,6 +1,7 @@
 //! Examples of the rule. A table is written as a word for each column, and `_` for a dropped one.
 
 use super::*;
+use crate::catalog::history::FoundColumns;
 
 /// Numbers the words from 1.
 fn number(names: &str) -> Vec<Column> {
@@ -28,6 +29,7 @@ fn to_present(names: &str) -> PresentTable {
         let is_wanted = name != "secret";
         let column = PresentColumn {
             name,
+            attributes: String::new(),
             is_published: true,
             is_generated: false,
             is_wanted,
@@ -46,8 +48,13 @@ fn judge(tables: [&str; 3], present: Option<&PresentTable>) -> (String, bool) {
     let all = vec![(10, approve(before)), (30, approve(after))];
     let names = Vec::from_iter(logged.split(' '));
     let wanted = Vec::from_iter(logged.split(' ').filter(|name| *name != "secret"));
-    let change = Change { names: &names, wanted: &wanted, hashed: &[], commit: 20 };
-    let decision = decide(&Approvals { all, ..Approvals::default() }, &change, present);
+    let attributes = &vec![String::new(); names.len()];
+    let change = Change { names: &names, attributes, wanted: &wanted, hashed: &[], commit: 20 };
+    let approvals = Approvals { all, ..Approvals::default() };
+    let decision = match present {
+        Some(present) => decide(&approvals, &change, present),
+        None => decide_dropped(&approvals, &change, &DroppedTable::default()),
+    };
     (decision.names.join(" "), decision.needs_snapshot)
 }
 
@@ -83,6 +90,19 @@ fn a_column_that_only_had_an_approved_name_is_left_out() {
     assert_eq!(select("id a", "id a secret", "id a", false), "id a");
     assert_eq!(select("id secret a", "id a other", "id _ a", true), "id other");
     assert_eq!(select("id secret a", "id a secret", "id _ a", true), "id");
+}
+
+#[test]
+fn a_dropped_table_loses_only_the_values_that_may_be_private() {
+    let table = "id a secret b c";
+    for (logged, sent) in [
+        ("id secret b c", "id b c"),
+        ("id a b c", "id c"),
+        ("id secret b c a", "id b c"),
+        ("id a b secret", "id a"),
+    ] {
+        assert_eq!(select(table, logged, table, false), sent, "{logged}");
+    }
 }
 
 #[test]
@@ -136,8 +156,9 @@ fn an_unapproved_column_is_left_out_and_costs_a_snapshot_only_if_the_log_leaves_
         ("id renamed b", "id renamed b", "id renamed b", false),
     ] {
         let names = Vec::from_iter(logged.split(' '));
-        let change = Change { names: &names, wanted: &names, hashed: &[], commit: 20 };
-        let decision = decide(&approvals, &change, Some(&to_present(present)));
+        let attributes = &vec![String::new(); names.len()];
+        let change = Change { names: &names, attributes, wanted: &names, hashed: &[], commit: 20 };
+        let decision = decide(&approvals, &change, &to_present(present));
         assert_eq!((&*decision.names.join(" "), decision.needs_snapshot), (sent, needs_snapshot));
     }
 }
@@ -146,7 +167,6 @@ fn an_unapproved_column_is_left_out_and_costs_a_snapshot_only_if_the_log_leaves_
 fn a_later_init_adds_only_what_the_rule_newly_names() {
     let name = |names: &str| Some(names.split(' ').map(str::to_owned).collect());
     let old = Approval { named: name("id a"), ..approve("id a") };
-    let old = Approvals { all: vec![(10, old)], ..Approvals::default() };
     let new = Approval { named: name("id a b"), ..approve("id renamed a b c") };
     assert_eq!(new.keep_known(&old).list_numbers(), BTreeSet::from([1, 2, 4]));
 }
@@ -154,10 +174,13 @@ fn a_later_init_adds_only_what_the_rule_newly_names() {
 #[test]
 fn a_dump_keeps_an_approval_only_if_the_table_has_the_same_names() {
     let old = Approvals { all: vec![(10, approve("_ id secret a"))], ..Approvals::default() };
-    assert_eq!(old.carry(&number("id secret a"), &[]).list_numbers(), BTreeSet::from([1, 3]));
-    let with_generated = old.carry(&number("id secret generated a"), &[3]);
+    let carry = |names, generated: &[i16]| {
+        old.carry(&FoundColumns { all: number(names), generated: generated.to_vec() })
+    };
+    assert_eq!(carry("id secret a", &[]).list_numbers(), BTreeSet::from([1, 3]));
+    let with_generated = carry("id secret generated a", &[3]);
     assert_eq!(with_generated.list_numbers(), BTreeSet::from([1, 4]));
     for names in ["id a secret", "id secret a new", "id a"] {
-        assert!(old.carry(&number(names), &[]).is_empty(), "{names}");
+        assert!(carry(names, &[]).is_empty(), "{names}");
     }
 }

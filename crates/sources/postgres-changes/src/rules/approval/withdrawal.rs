@@ -42,7 +42,7 @@ pub(crate) async fn withdraw_approvals(context: &RuleContext<'_>) -> Result<()> 
         let is_excluded = is_excluded(&context.exclude, &[&name], history);
         let rule = chosen.map(|it| &it.rule).or_else(former_rule);
         let Some(rule) = rule.or(is_excluded.then_some(&any_rule)) else { continue };
-        let mut new = Approval::new(info, rule, &history.past).keep_only(old);
+        let mut new = Approval::new(info, rule, history).keep_only(old);
         let filter = rule.filter.as_deref().map(hash_filter);
         if is_excluded || former.is_some_and(|former| Some(&former.hash) != filter.as_ref()) {
             new.columns.clear();

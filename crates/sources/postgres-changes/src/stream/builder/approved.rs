@@ -3,29 +3,40 @@
 //!
 //! Invariant: the table that is returned writes only values which that rule has selected.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use postrider_core::Result;
+use postrider_core::{Result, lock};
+use postrider_postgres_replication::Lsn;
 use postrider_postgres_session::{Param, ReadCell};
 use tokio_postgres::types::Type;
 
 use super::{BuiltTable, Description, Origin, TableBuilder};
 use crate::catalog::history::{self, RefusedColumns, TableHistory};
-use crate::catalog::{ColumnInfo, TableInfo};
-use crate::rules::approval::{self, Approval, Approvals, Change, Decision, PresentTable, opening};
+use crate::catalog::{self, ColumnInfo, TableInfo};
+use crate::config::TableConfig;
+use crate::rules::approval::{
+    self, Approval, Approvals, Change, Decision, DroppedTable, PresentTable, opening,
+};
 use crate::rules::past::Column;
 use crate::table::former_columns::TablePast;
 use crate::table::{Table, Visibility};
 
-/// Lists the columns of table `$1` whose catalog rows are older than the `catalog_xmin` of slot
-/// `$2`. Every change that the slot can still send was made under these very rows, because a rename
-/// writes a new row. A frozen row can be so old that its age has wrapped around to below zero. The
-/// query locks nothing.
-const SETTLED_COLUMNS: &str = "SELECT a.attnum, a.attname::text
-    FROM pg_attribute AS a JOIN pg_replication_slots AS s ON s.slot_name = $2::name
-    WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped
-        AND s.catalog_xmin IS NOT NULL AND age(a.xmin) NOT BETWEEN 0 AND age(s.catalog_xmin)";
+/// Lists the columns of table `$1`, with the versions of their catalog rows and the log's end. The
+/// boolean says whether a row is older than the `catalog_xmin` of slot `$2`. Every change that the
+/// slot can still send was then made under this very row, because a rename writes a new row. A
+/// frozen row can be so old that its age has wrapped around to below zero. The query locks nothing.
+const COLUMN_VERSIONS: &str = "SELECT a.attnum, a.attname::text, a.xmin::text,
+        pg_current_wal_insert_lsn()::text,
+        coalesce(s.catalog_xmin IS NOT NULL
+            AND age(a.xmin) NOT BETWEEN 0 AND age(s.catalog_xmin), false)
+    FROM pg_attribute AS a LEFT JOIN pg_replication_slots AS s ON s.slot_name = $2::name
+    WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped";
+
+/// For each table, its recently altered columns by number and version, with the log's end when that
+/// version was first seen. A migration excludes writers, so every change that commits later was
+/// made under that version. Unlike `catalog_xmin`, this does not wait for a long transaction.
+pub(super) type Sightings = HashMap<u32, HashMap<(i16, String), Lsn>>;
 
 /// What is left out of a table's changes, so that the table must be read again.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -56,19 +67,31 @@ impl TableBuilder {
             Origin::Log { commit } => commit.0,
             Origin::Catalog => u64::MAX,
         };
-        let change = Change { names: &names, wanted: &wanted, hashed: &hashed, commit };
-        let Decision { names: approved, needs_snapshot } =
-            approval::decide(&approvals, &change, present.as_ref());
+        let types = Vec::from_iter(relation.columns.iter().map(|column| column.type_id));
+        let attributes = &catalog::hash_attributes(self.shared.store.connections(), &types).await?;
+        let change = Change { names: &names, attributes, wanted: &wanted, hashed: &hashed, commit };
+        let filter = approvals.find_filter(&table.rule);
+        let Decision { names: approved, needs_snapshot } = match (&present, current.zip(filter)) {
+            // Nobody has approved the rows that another column would select.
+            (_, Some((info, filter))) if filter.is_displaced(info) => Decision::default(),
+            (Some(present), _) => approval::decide(&approvals, &change, present),
+            (None, _) => {
+                let dropped = DroppedTable { key: &table.schema.key, seen: &past.columns };
+                approval::decide_dropped(&approvals, &change, &dropped)
+            }
+        };
+        // The log announces neither the end of a doubt, nor an approval, nor a new attribute.
+        let mut composite = names.iter().zip(attributes).filter(|(_, hash)| !hash.is_empty());
+        let may_change =
+            needs_snapshot || composite.any(|it| approved.iter().any(|own| own == it.0));
+        let next_start = approvals.list_starts().filter(|start| *start > commit).min();
+        let valid_until = next_start.or(may_change.then_some(u64::MAX)).map(Lsn);
         if approved.len() == wanted.len() && !needs_snapshot {
-            return Ok(BuiltTable { table: Some(Arc::new(table)), ..BuiltTable::default() });
+            return Ok(BuiltTable { table: Some(Arc::new(table)), omission: None, valid_until });
         }
         if let (Origin::Log { .. }, Some(present)) = (origin, &present) {
             self.record_refused(table.id, &present.list_unapproved(&approvals), &approvals).await?;
-            tracing::warn!(
-                event = "changes_columns_unapproved",
-                sink = %self.consumer, table = table.schema.name,
-                "values are left out, because they may belong to a column that nobody has approved"
-            );
+            self.log_left_out(&table, &approved);
         }
         let (table, omission) = if !table.schema.key.iter().all(|name| approved.contains(name)) {
             (None, Some(Omission::Changes))
@@ -80,7 +103,34 @@ impl TableBuilder {
         };
         // A dropped table can't be read again.
         let omission = omission.filter(|_| current.is_some());
-        Ok(BuiltTable { table, omission, is_in_doubt: needs_snapshot })
+        Ok(BuiltTable { table, omission, valid_until })
+    }
+
+    /// Warns that only the `sent` values are sent. A table with a composite type is built for each
+    /// transaction, so the same warning is not repeated.
+    fn log_left_out(&self, table: &Table, sent: &[String]) {
+        let all = table.columns.iter().map(|column| column.name.clone());
+        let left_out = Vec::from_iter(all.filter(|name| !sent.contains(name)));
+        if lock(&self.left_out).insert(table.id, left_out.clone()) != Some(left_out) {
+            tracing::warn!(
+                event = "changes_columns_unapproved",
+                sink = %self.consumer, table = table.schema.name,
+                "values are left out, because they may belong to a column that nobody has approved"
+            );
+        }
+    }
+
+    /// Returns the number of the column that each name in the rule's filter was approved for.
+    pub(in crate::stream) async fn list_filter_columns(
+        &self,
+        id: u32,
+        rule: &TableConfig,
+    ) -> Result<BTreeMap<String, i16>> {
+        if rule.filter.is_none() {
+            return Ok(BTreeMap::new());
+        }
+        let approvals = self.inherit_approval(id, &self.load_history(id).await?).await?;
+        Ok(approvals.find_filter(rule).map(|it| it.columns.clone()).unwrap_or_default())
     }
 
     /// Returns the table's approvals. A partition that is sent under its own name first gets those
@@ -109,23 +159,37 @@ impl TableBuilder {
         approvals: &Approvals,
     ) -> Result<Option<PresentTable>> {
         let Some(info) = description.current else { return Ok(None) };
-        let mut settled = BTreeSet::new();
-        match description.origin {
+        let settled = match description.origin {
             // The rows have the very columns that the catalog describes.
-            Origin::Catalog => {
-                settled.extend(info.columns.iter().map(|one| (one.number, one.name.clone())));
-            }
-            Origin::Log { .. } => {
-                let connections = self.shared.store.connections();
-                let params: [Param<'_>; 2] = [(&info.id, Type::OID), (&self.slot, Type::TEXT)];
-                for row in connections.query("date the columns", SETTLED_COLUMNS, &params).await? {
-                    settled.insert((row.cell(0)?, row.cell(1)?));
-                }
-            }
-        }
+            Origin::Catalog => info.columns.iter().map(|it| (it.number, it.name.clone())).collect(),
+            Origin::Log { commit } => self.list_settled(info.id, commit).await?,
+        };
         // The rule that hashes a newly approved column may not have reached this relay yet.
         let protected = &list_protected(table, info, past) | &approvals.list_hashed();
         Ok(Some(PresentTable::new(info, &table.rule, &settled, protected)))
+    }
+
+    /// Returns the columns that have had their names since before the change at the LSN `commit`.
+    async fn list_settled(&self, id: u32, commit: Lsn) -> Result<BTreeSet<Column>> {
+        let params: [Param<'_>; 2] = [(&id, Type::OID), (&self.slot, Type::TEXT)];
+        let connections = self.shared.store.connections();
+        let rows = connections.query("date the columns", COLUMN_VERSIONS, &params).await?;
+        let mut all = lock(&self.sightings);
+        let sightings = all.entry(id).or_default();
+        let former = std::mem::take(sightings);
+        let mut settled = BTreeSet::new();
+        for row in rows {
+            if !row.cell::<bool>(4)? {
+                let version = (row.cell(0)?, row.cell(2)?);
+                let seen_at = former.get(&version).copied().unwrap_or(Lsn::parse(row.cell(3)?)?);
+                sightings.insert(version, seen_at);
+                if commit < seen_at {
+                    continue;
+                }
+            }
+            settled.insert((row.cell(0)?, row.cell(1)?));
+        }
+        Ok(settled)
     }
 
     /// Stores the columns that are left out. If the table is dropped, nothing else will

@@ -144,7 +144,7 @@ impl Stream<'_> {
         }
         loop {
             // The table is looked up each time, because a corrected rule builds it again.
-            let table = match self.relations.find_table(id, self.log.received_lsn())? {
+            let table = match self.relations.find_table(id, self.log.transaction()?)? {
                 Some(table) => table,
                 None => Box::pin(self.build_from_relation(id)).await?,
             };

@@ -2,6 +2,8 @@
 //!
 //! Invariant: a changed filter is stored together with the snapshot that it causes.
 
+use std::collections::BTreeMap;
+
 use postrider_core::Result;
 
 use crate::catalog::{ColumnInfo, PublishedTable, TableInfo};
@@ -25,16 +27,17 @@ fn is_bound(state: &TableState, rule: &TableConfig, member: &PublishedTable) -> 
     has_condition && (rule.filter.is_none() || has_definition)
 }
 
-/// Resolves the rule's filter. `is_on_server` says whether the publication has a row filter now.
+/// Resolves the rule's filter. `approved` has the columns with which it was approved.
+/// `is_on_server` says whether the publication has a row filter now.
 fn decide_binding(
     state: &TableState,
     rule: &TableConfig,
-    present: &[ColumnInfo],
+    (present, approved): (&[ColumnInfo], &BTreeMap<String, i16>),
     is_on_server: bool,
 ) -> Binding {
     let is_captured = state.membership.is_some();
     let mut filter = state.filter.clone().unwrap_or_default();
-    let is_changed = filter.bind(rule.filter.as_deref(), present);
+    let is_changed = filter.bind(rule.filter.as_deref(), present, approved);
     filter.was_on_server |= is_on_server;
     if state.filter.is_some() {
         return Binding { filter, selects_other_rows: is_changed && is_captured };
@@ -75,9 +78,10 @@ impl Stream<'_> {
             None => false,
         };
         let present = current.map_or(&[][..], |info| &info.columns);
+        let approved = self.builder.list_filter_columns(id, rule).await?;
         let state = self.tables.state_mut(id);
         let Binding { filter, selects_other_rows } =
-            decide_binding(state, rule, present, is_on_server);
+            decide_binding(state, rule, (present, &approved), is_on_server);
         if state.filter.as_ref() == Some(&filter) {
             return Ok(filter);
         }

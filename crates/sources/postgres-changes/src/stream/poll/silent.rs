@@ -111,6 +111,10 @@ impl Stream<'_> {
         }
         self.watch.finish_table(id);
         let state = self.tables.state_mut(id);
+        // The log lacks the deletes of a partition from while it was detached.
+        let attached_by = |table: &TableMetadata| table.files.get(&id)?.attached_by;
+        let attachments = state.metadata.as_ref().and_then(attached_by).zip(attached_by(&new));
+        state.needs_truncate |= attachments.is_some_and(|(old, new)| old != new);
         state.metadata = Some(new);
         state.was_truncated = false;
         state.new_partitions.clear();

@@ -68,6 +68,10 @@ impl Stream<'_> {
         let listing = Listing { member, publication, history, has_gap };
         let change = decide_listing(state, &listing, &self.shared.config);
 
+        // The log lacks the deletes of a partition from while it was detached.
+        let was_released = state.membership.is_none() && state.list_names().next().is_some();
+        state.needs_truncate |= was_released && member.name != member.root;
+
         let ownership = publication.map(|one| one.now).or(state.ownership);
         let has_same_versions =
             state.ownership == ownership && state.membership.as_ref() == Some(&member.membership);
@@ -167,15 +171,17 @@ impl Stream<'_> {
     pub(super) fn follow_approvals(&mut self, captured: &[PublishedTable]) {
         for member in captured {
             let now = self.builder.list_approved(member.id);
+            let last_start = self.builder.find_last_start(member.id);
             let state = self.tables.state_mut(member.id);
-            if state.approved == now {
+            if state.approved == now && state.approved_at == last_start {
                 continue;
             }
             let count = state.metadata.as_ref().map_or(0, |table| table.columns.len());
             let has_more = state.approved.as_ref().is_some_and(|before| {
                 now.as_ref().map_or(count > before.len(), |now| !now.is_subset(before))
+                    || last_start > state.approved_at
             });
-            state.approved = now;
+            (state.approved, state.approved_at) = (now, last_start);
             if has_more {
                 let Self { tables, snapshots, pages, .. } = self;
                 tables.read_incomplete(member.id, Omission::Values, snapshots, pages);

@@ -68,7 +68,7 @@ impl ChunkReader<'_> {
         let Some(condition) = &table.rule.filter else { return Ok(None) };
         let stored = self.states.get(&table.id).and_then(|state| state.filter.clone());
         let mut state = stored.unwrap_or_default();
-        state.bind(Some(condition), &info.columns);
+        state.bind(Some(condition), &info.columns, &[].into());
         let connections = self.shared.store.connections();
         let compiled = filter::compile_present(connections, (&table.rule, &state), info).await?;
         match compiled {

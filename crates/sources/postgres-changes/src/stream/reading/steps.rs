@@ -91,7 +91,8 @@ impl ChunkReader<'_> {
                 .with_remedy("run postrider init"));
         }
         let table = self.builder.build_from_catalog(self.states, &info).await?;
-        let problem = "no [[source.table]] matches the table, or nobody has approved its key";
+        let problem = "no [[source.table]] matches the table, or nobody has approved its key or \
+                       its filter's columns";
         let table = table.ok_or_else(|| Error::transient(problem))?;
         let state = self.states.get(&info.id).cloned().unwrap_or_default();
         // The snapshot and the single rows take turns, so that neither holds up the other.

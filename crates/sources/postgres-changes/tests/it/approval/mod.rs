@@ -1,12 +1,16 @@
 //! A source that protects anything sends only what a person has approved, and stops for nothing.
 
+mod composites;
+mod filters;
 mod migrations;
 mod names;
 mod opening;
+mod script;
 mod withdrawal;
 
 use postrider_servers::postgres::{Options, Version};
 use postrider_source_postgres_changes::*;
+use postrider_store_postgres::{PostgresConfig, PostgresStore, SchemaOnOpen};
 use serde_json::json;
 
 use crate::support::*;
@@ -16,6 +20,24 @@ const PERSON: &str = "CREATE TABLE person (id int PRIMARY KEY, name text, passwo
 
 fn configure_hiding() -> ChangesConfig {
     configure([TableConfig::new("public.*").hide(texts(&["password"]))])
+}
+
+async fn start(tables: &str, config: ChangesConfig) -> (Fixture, TestConsumer) {
+    let fixture = Fixture::new(tables).await;
+    let mut consumer = fixture.start(config).await;
+    consumer.take(1).await;
+    consumer.finish_snapshots().await;
+    (fixture, consumer)
+}
+
+/// Reads until the row with this `id` has come. No event may have the `private` text.
+async fn expect_no_leak(consumer: &mut TestConsumer, id: &str, private: &str) {
+    while !consumer.replica.contains_key(id) {
+        consumer.step().await.unwrap();
+    }
+    for event in consumer.entries.drain(..).map(|entry| parse(&entry)) {
+        assert!(!event.to_string().contains(private), "{event}");
+    }
 }
 
 #[tokio::test]
@@ -276,4 +298,86 @@ async fn a_hidden_column_of_another_table_hides_no_renamed_column() {
         .await;
     approve_all(&consumer.source).await;
     assert_eq!(consumer.take(1).await[0]["after"].to_string(), r#"{"id":1,"name":"Grace"}"#);
+}
+
+#[tokio::test]
+async fn a_relays_role_approves_nothing() {
+    let (fixture, consumer) = start(PERSON, configure_hiding()).await;
+    let role = "CREATE ROLE approver LOGIN REPLICATION; SELECT postrider.grant_relay('approver')";
+    fixture.sql.run(&format!("{role}; ALTER TABLE person ADD pin text")).await;
+    let database = PostgresConfig::new(fixture.database.url_as("approver", None));
+    let store = PostgresStore::open(database.on_open(SchemaOnOpen::Require)).await.unwrap();
+    let source = PostgresChanges::new(store, configure_hiding()).unwrap();
+    source.prepare().await.unwrap();
+    let refusal = source.approve_tables(&texts(&["person"])).await.unwrap_err();
+    assert!(refusal.chain().contains("may not approve"), "{refusal}");
+    assert!(consumer.list_attention().await.concat().contains("[\"pin\"]"));
+}
+
+#[tokio::test]
+async fn a_sink_that_is_behind_sends_no_value_from_before_the_approval() {
+    let (fixture, mut consumer) = start(PERSON, configure_hiding()).await;
+    consumer.kill();
+    fixture.sql.run("ALTER TABLE person ADD city text; UPDATE person SET city = 'PRIVATE'").await;
+    fixture.sql.run("UPDATE person SET city = 'Oslo'").await;
+    approve_all(&consumer.source).await;
+    fixture.sql.run("INSERT INTO person (id, city) VALUES (2, 'Rome')").await;
+    expect_no_leak(&mut consumer, "2", "PRIVATE").await;
+    assert_eq!(consumer.replica["2"]["city"], "Rome");
+    while consumer.replica["1"]["city"] != "Oslo" {
+        consumer.take(1).await;
+    }
+}
+
+#[tokio::test]
+async fn a_long_transaction_does_not_prolong_the_doubt_about_a_column() {
+    let tables = format!("{PERSON}; ALTER TABLE person ADD nick text DEFAULT 'Bob'");
+    let (fixture, mut consumer) = start(&tables, configure_hiding()).await;
+    let long = connect(&fixture.database.url()).await;
+    long.run("BEGIN; SELECT pg_current_xact_id()").await;
+    let migration = "ALTER TABLE person DROP password; ALTER TABLE person RENAME nick TO given;
+        ALTER TABLE person ADD city text";
+    fixture.sql.run(migration).await;
+    let mut has_value = false;
+    for id in 2..6 {
+        fixture.sql.run(&format!("INSERT INTO person VALUES ({id})")).await;
+        let inserted = loop {
+            let event = consumer.take(1).await.remove(0);
+            if event["op"] == "insert" {
+                break event;
+            }
+        };
+        has_value = inserted["after"]["given"] == "Bob";
+    }
+    assert!(has_value, "each write still needs a snapshot");
+}
+
+#[tokio::test]
+async fn the_last_changes_of_a_table_arrive_if_it_loses_a_column_before_it_is_dropped() {
+    let tables = format!("{PERSON}; CREATE TABLE note (id int PRIMARY KEY)");
+    for (migration, row) in [
+        ("DROP name", json!({"id": 2})),
+        ("DROP age", json!({"id": 2, "name": "Bob"})),
+        // The log does not tell whether `password` has taken its neighbour's name.
+        ("DROP password", json!({"id": 2})),
+        ("DROP name, DROP age; ALTER TABLE person RENAME password TO name", json!({"id": 2})),
+    ] {
+        let more = "ALTER TABLE person ALTER name SET DEFAULT 'Bob', ADD age int";
+        let (fixture, mut consumer) = start(&format!("{tables}; {more}"), configure_hiding()).await;
+        consumer.kill();
+        let last = "INSERT INTO person VALUES (2); DROP TABLE person; INSERT INTO note VALUES (7)";
+        fixture.sql.run(&format!("ALTER TABLE person {migration}; {last}")).await;
+        let mut after = consumer.take(1).await.remove(0)["after"].take();
+        after.as_object_mut().unwrap().remove("age");
+        assert_eq!(after, row, "{migration}");
+    }
+}
+
+#[tokio::test]
+async fn a_waiting_column_is_named_while_the_entry_has_an_error() {
+    let config = configure([TableConfig::new("public.person").hide(texts(&["password"]))]);
+    let (fixture, consumer) = start(PERSON, config).await;
+    fixture.sql.run("ALTER TABLE person DROP password, ADD pin text").await;
+    let attention = consumer.list_attention().await.concat();
+    assert!(attention.contains("has no column") && attention.contains("[\"pin\"]"), "{attention}");
 }

@@ -49,7 +49,9 @@ async fn a_column_that_is_taken_out_of_hash_arrives_in_clear_text() {
     let fixture = Fixture::new(TABLE).await;
     let mut consumer = fixture.start(configure_hashing(&["note"])).await;
     migrate(&fixture, &mut consumer, INSERT, &["email"]).await;
-    assert_eq!(consumer.take(1).await[0]["after"]["note"], "public");
+    let events = consumer.take(2).await;
+    assert_eq!(events[0]["after"].get("note"), None, "the insert is older than the approval");
+    assert_eq!(events[1]["after"]["note"], "public");
 }
 
 #[tokio::test]

@@ -6,24 +6,6 @@ use super::*;
 const RESTORE: &str = "UPDATE postrider.change_setup
     SET state = jsonb_set(state::jsonb, '{place}', '\"other\"')::json WHERE relation <> 0";
 
-async fn start(tables: &str, config: ChangesConfig) -> (Fixture, TestConsumer) {
-    let fixture = Fixture::new(tables).await;
-    let mut consumer = fixture.start(config).await;
-    consumer.take(1).await;
-    consumer.finish_snapshots().await;
-    (fixture, consumer)
-}
-
-/// Reads until the row with this `id` has come. No event may have the `private` text.
-async fn expect_no_leak(consumer: &mut TestConsumer, id: &str, private: &str) {
-    while !consumer.replica.contains_key(id) {
-        consumer.step().await.unwrap();
-    }
-    for event in consumer.entries.drain(..).map(|entry| parse(&entry)) {
-        assert!(!event.to_string().contains(private), "{event}");
-    }
-}
-
 #[tokio::test]
 async fn a_column_that_a_reload_has_hidden_is_not_sent_by_an_older_file() {
     let (fixture, mut consumer) = start(PERSON, configure_hiding()).await;
@@ -167,4 +149,83 @@ async fn a_new_partition_is_sent_after_a_hidden_column_was_dropped() {
         CREATE TABLE two PARTITION OF person DEFAULT; INSERT INTO person VALUES (2)";
     fixture.sql.run(migration).await;
     expect_no_leak(&mut consumer, "2", "PRIVATE").await;
+}
+
+/// Dumps the database, and restores it into itself. All tables then have other `oid`s.
+async fn restore_in_place(fixture: &Fixture, consumer: &mut TestConsumer) {
+    consumer.kill();
+    fixture.sql.wait_until("SELECT NOT bool_or(active) FROM pg_replication_slots").await;
+    let program = |name| fixture.database.version().find_program(name).unwrap();
+    let mut restore = std::process::Command::new("sh");
+    let script = r#"dump=$("$0" --clean "$1") && printf '%s\n' "$dump" | "$2" -q "$1""#;
+    restore.args(["-c", script]).arg(program("pg_dump")).arg(fixture.database.url());
+    let output = restore.arg(program("psql")).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    fixture.sql.run("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots").await;
+    consumer.name = postrider_core::ConsumerName::new("restored").unwrap();
+    consumer.replica.clear();
+}
+
+#[tokio::test]
+async fn a_restore_into_the_same_database_keeps_the_approvals() {
+    let config = configure_hiding().snapshot(SnapshotMode::WhenNeeded);
+    let (fixture, mut consumer) = start(PERSON, config.clone()).await;
+    restore_in_place(&fixture, &mut consumer).await;
+    consumer.source = fixture.open(config).await;
+    assert!(!consumer.list_attention().await.concat().contains("--approve"));
+    expect_no_leak(&mut consumer, "1", "hunter2").await;
+    assert_eq!(consumer.replica["1"], json!({"id": 1, "name": "Ada"}));
+}
+
+#[tokio::test]
+async fn a_second_restore_does_not_bring_back_a_withdrawn_approval() {
+    let (fixture, mut consumer) = start(PERSON, configure_hiding()).await;
+    restore_in_place(&fixture, &mut consumer).await;
+    let stricter = TableConfig::new("public.*").hide(texts(&["password", "name"]));
+    fixture.open(configure([stricter])).await.prepare().await.unwrap();
+    // The older record is then the last one in the table.
+    let rewrite = "WITH old AS (DELETE FROM postrider.change_setup
+            WHERE kind = 'approved' AND relation <> 'person'::regclass RETURNING *)
+        INSERT INTO postrider.change_setup TABLE old";
+    fixture.sql.run(&format!("{rewrite}; {RESTORE}")).await;
+    consumer.source = fixture.open(configure_hiding()).await;
+    assert!(consumer.list_attention().await.concat().contains("[\"name\"]"));
+}
+
+#[tokio::test]
+async fn a_renamed_table_with_a_plain_entry_keeps_its_filter_after_a_restore() {
+    let filtering = TableConfig::new("public.person*").filter("id <> 2");
+    let config = configure([filtering.clone()]).snapshot(SnapshotMode::WhenNeeded);
+    let (fixture, mut consumer) = start(PERSON, config).await;
+    let migration = "ALTER TABLE person RENAME TO people;
+        INSERT INTO people VALUES (2, 'PRIVATE'), (3, 'Bob')";
+    fixture.sql.run(migration).await;
+    let config = configure([filtering, TableConfig::new("public.people")]);
+    consumer.source.set_tables(config.tables.clone()).unwrap();
+    consumer.source.prepare().await.unwrap();
+    expect_no_leak(&mut consumer, "3", "PRIVATE").await;
+    restore_in_place(&fixture, &mut consumer).await;
+    fixture.sql.run(RESTORE).await;
+    consumer.source = fixture.open(config.snapshot(SnapshotMode::WhenNeeded)).await;
+    consumer.source.prepare().await.unwrap();
+    expect_no_leak(&mut consumer, "3", "PRIVATE").await;
+}
+
+#[tokio::test]
+async fn rolling_the_file_back_and_forward_approves_nothing() {
+    let list = |names: &[&str]| TableConfig::new("public.person").columns(texts(names));
+    let newer = configure([list(&["id", "name"]), TableConfig::new("public.note")]);
+    let note = "CREATE TABLE note (id int PRIMARY KEY)";
+    let (fixture, consumer) = start(&format!("{PERSON}; {note}"), newer.clone()).await;
+    fixture
+        .sql
+        .run("ALTER TABLE person DROP name; ALTER TABLE person RENAME password TO name")
+        .await;
+    fixture.sql.run(&format!("DROP TABLE note; {note}")).await;
+    for config in [configure([list(&["id"])]), newer] {
+        fixture.open(config).await.prepare().await.unwrap();
+    }
+    let attention = consumer.list_attention().await.concat();
+    assert!(attention.contains("[\"name\"]"), "{attention}");
+    assert!(attention.contains("\"public.note\" is held back"), "{attention}");
 }
