@@ -64,7 +64,7 @@ async fn a_name_that_was_captured_is_required_until_it_is_captured_again() {
     assert_eq!(list_uncaptured(&consumer).await, ["public.item Unpublished true"]);
     consumer.source.prepare().await.unwrap();
     assert_eq!(list_uncaptured(&consumer).await, [""; 0]);
-    assert_eq!(consumer.take_ops(1).await, ["read 1"]);
+    assert_eq!(consumer.take_ops(2).await, ["truncate", "read 1"]);
     assert_eq!(fixture.sql.read(former).await, "0");
 }
 
