@@ -8,8 +8,10 @@ use std::sync::{Arc, Mutex, Weak};
 
 use async_trait::async_trait;
 use postrider_adapter::{SharedParts, SinkAdapter};
-use postrider_core::{Capabilities, Code, Notice, Outcome, Publish, Result, Sink, lock};
+use postrider_core::{Capabilities, Code, Notice, Outcome, Publish, Result, Secret, Sink, lock};
 use postrider_settings::{Section, SinkContext, Value};
+
+use super::weak::list_secrets;
 
 /// All clients of the process. The list outlives a reload, so that an old and a new sink never both
 /// open the same file.
@@ -44,15 +46,8 @@ pub(super) fn build_shared(
 /// Returns the value together with the files of its secrets, for comparing two sinks. A sink
 /// reloads those files, so equal texts from different files are different settings.
 pub(super) fn add_files(value: Value) -> Vec<Value> {
-    let secrets = match &value {
-        Value::Secret(secret) => vec![secret],
-        Value::List(secrets) => secrets.iter().collect(),
-        Value::Table(pairs) => pairs.iter().map(|(_, secret)| secret).collect(),
-        _ => Vec::new(),
-    };
-    let files =
-        secrets.iter().map(|it| it.file().map_or(Value::Absent, |it| Value::Path(it.into())));
-    let mut all: Vec<_> = files.collect();
+    let locate = |it: &Secret| it.file().map_or(Value::Absent, |file| Value::Path(file.into()));
+    let mut all = Vec::from_iter(list_secrets(&value).into_iter().map(locate));
     all.push(value);
     all
 }

@@ -226,11 +226,12 @@ impl Config {
     }
 
     /// Makes this the configuration of a route or a member, and tells the source which flag its
-    /// remedies need.
-    pub(super) fn set_origin(&mut self, origin: Origin) {
-        self.origin = origin;
-        let selection = self.format_selection();
-        self.source.section.set_selection(selection);
+    /// remedies need. The sinks keep its event ids apart: two databases may hold the same id, and a
+    /// broker would drop the second event as a duplicate.
+    pub(super) fn set_origin(&mut self, origin: Origin, name: &str, shares_clients: bool) {
+        (self.origin, self.shares_clients) = (origin, shares_clients);
+        self.source.section.set_selection(self.format_selection());
+        self.sinks.iter_mut().for_each(|sink| sink.chosen.section.set_member(name));
     }
 
     /// Names the route of a file that has only one. A `[[route]]` or a member keeps its name,

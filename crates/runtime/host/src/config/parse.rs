@@ -293,8 +293,8 @@ impl<'a> Document<'a> {
 
     fn read_section(&mut self, table: &Table<'_>, keys: Vec<&'static Key>) -> Section {
         let Table { name, place, entries } = table;
-        let section = self.reader.read_section(name, *place, entries, keys.clone());
-        self.weak.extend(weak::find_in_section(&section, entries, &keys));
+        let section = self.reader.read_section(name, *place, entries, keys);
+        self.weak.extend(weak::find_in_section(&section, entries));
         self.note_references(entries);
         section
     }

@@ -63,11 +63,7 @@ pub(super) fn parse_routes<'a>(
         let parsed = input.parse_route(table, Role::Route { index, place });
         let Some(mut config) = collect_problems(parsed, &mut reader) else { continue };
         config.set_route(Some(name));
-        // As in a fleet, sinks must keep the routes' event ids apart. Two databases may hold the
-        // same id, and a broker would drop the second event as a duplicate.
-        config.sinks.iter_mut().for_each(|sink| sink.chosen.section.set_member(name));
-        config.set_origin(Origin::Route);
-        config.shares_clients = true;
+        config.set_origin(Origin::Route, name, true);
         reader.problems.extend(configs.iter().find_map(|other| find_conflict(&config, other)));
         configs.push(config);
     }

@@ -124,9 +124,8 @@ impl FleetTemplate {
         config.weak.retain(|notice| {
             !self.template.weak.contains(notice) && notice.code != Some(codes::CONFIG_SECRET)
         });
-        config.set_origin(Origin::Member(member.clone()));
-        config.shares_clients = self.settings.share_clients;
-        config.sinks.iter_mut().for_each(|sink| sink.chosen.section.set_member(member.name()));
+        let shares_clients = self.settings.share_clients;
+        config.set_origin(Origin::Member(member.clone()), member.name(), shares_clients);
         let has_secret = ["url", "password", "key"].iter().any(|key| {
             let text = member.find(&format!("source.{key}")).map(|own| own.text.expose());
             let text = text.filter(|text| !has_reference(text));

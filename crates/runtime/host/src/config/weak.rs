@@ -37,31 +37,24 @@ const SECRET_NAMES: [&str; 8] =
 
 /// Returns one sentence for each insecure or probably mistaken setting of a section. `table` is the
 /// section as written.
-pub(super) fn find_in_section(
-    section: &Section,
-    table: &DeTable<'_>,
-    keys: &[&Key],
-) -> Vec<Notice> {
+pub(super) fn find_in_section(section: &Section, table: &DeTable<'_>) -> Vec<Notice> {
     let mut found = Vec::new();
-    for key in keys {
-        let Some(value) = table.get(key.name).map(|value| value.get_ref()) else { continue };
+    for (key, value) in section.list_values() {
+        let Some(written) = table.get(key.name) else { continue };
         let mut texts = Vec::new();
         match key.shape {
-            Shape::Switch if section.get::<bool>(key) => {
-                let switch = SWITCHES.iter().find(|(name, ..)| *name == key.name);
-                texts.extend(
-                    switch.map(|(_, risk, remedy)| {
-                        codes::CONFIG_WEAK.notice(*risk).with_remedy(remedy)
-                    }),
-                );
+            Shape::Switch if value == Value::Switch(true) => {
+                if let Some((_, risk, remedy)) = SWITCHES.iter().find(|it| it.0 == key.name) {
+                    texts.push(codes::CONFIG_WEAK.notice(*risk).with_remedy(remedy));
+                }
             }
             Shape::Path if PRIVATE_FILES.contains(&key.name) => {
                 texts.extend(describe_if_public(&section.get::<PathBuf>(key)));
             }
             Shape::Secret | Shape::Secrets | Shape::SecretTable => {
-                texts = inspect_secret(section, key.name, value);
+                texts = inspect_secret(section, key.name, written.get_ref());
                 texts.dedup();
-                texts.extend(inspect_spaces(section, key));
+                texts.extend(inspect_spaces(section, &value));
             }
             Shape::Texts if is_rule_key(key.name) => texts.extend(inspect_patterns(section, key)),
             _ => {}
@@ -104,23 +97,26 @@ fn inspect_secret(section: &Section, key: &str, value: &DeValue<'_>) -> Vec<Noti
 
 /// Finds a secret that starts or ends with a space. The spaces are not trimmed, because they may
 /// belong to the secret.
-fn inspect_spaces(section: &Section, key: &Key) -> Option<Notice> {
+fn inspect_spaces(section: &Section, value: &Value) -> Option<Notice> {
     // The listeners trim their tokens.
     let is_trimmed = section.name == "admin" || section.name.contains("serve");
-    let secrets = match section.list_values().find(|(one, _)| one.name == key.name)?.1 {
-        Value::Secret(secret) if !is_trimmed => vec![secret],
-        Value::List(secrets) => secrets,
-        Value::Table(rows) => rows.into_iter().map(|(_, secret)| secret).collect(),
-        _ => return None,
-    };
+    if is_trimmed && matches!(value, Value::Secret(_)) {
+        return None;
+    }
     let has_spaces = |text: &str| text.trim() != text && !text.trim().contains('\n');
-    secrets.iter().map(Secret::expose).any(has_spaces).then(|| {
-        codes::CONFIG_SPACES
-            .notice(
-                "the value starts or ends with a space or a line end, which counts as part of it",
-            )
-            .with_remedy("remove that, unless it belongs to the secret")
-    })
+    let problem = "the value starts or ends with a space or a line end, which counts as part of it";
+    let remedy = "remove that, unless it belongs to the secret";
+    let is_found = list_secrets(value).into_iter().map(Secret::expose).any(has_spaces);
+    is_found.then(|| codes::CONFIG_SPACES.notice(problem).with_remedy(remedy))
+}
+
+pub(super) fn list_secrets(value: &Value) -> Vec<&Secret> {
+    match value {
+        Value::Secret(secret) => vec![secret],
+        Value::List(secrets) => secrets.iter().collect(),
+        Value::Table(pairs) => pairs.iter().map(|(_, secret)| secret).collect(),
+        _ => Vec::new(),
+    }
 }
 
 /// Finds a filter pattern with a character that is special in SQL or in regular expressions. Such a
