@@ -148,7 +148,7 @@ impl Comparison<'_> {
              events again or leave some out",
             new.mark.name, old.name
         );
-        let mut remedy = describe_rename_remedy(opened, self.config, &old.name, &new.mark.name);
+        let mut remedy = advise_rename(self.config, &old.name, &new.mark.name);
         // While the database knows the new name, a rename is refused, and nothing starts anew.
         let recorded = self.setups.wanted.find(&new.id).map(|record| &record.name);
         if let Some(name) = recorded.or(has_run(&new.id).then_some(&new.mark.name)) {
@@ -164,20 +164,16 @@ impl Comparison<'_> {
 }
 
 /// Says what to do about a sink that has only changed its name.
-pub(crate) fn describe_rename_remedy(
-    opened: &OpenSource,
-    config: &Config,
-    old: &ConsumerName,
-    new: &ConsumerName,
-) -> String {
+pub(crate) fn advise_rename(config: &Config, old: &ConsumerName, new: &ConsumerName) -> String {
     let [old, new] = [old, new].map(|name| quote_word(name.as_str()));
     let selection = config.format_selection();
-    let keep = match opened.tables {
-        Some(_) => format!("keep the name {old}, because {SLOT_HAS_NAME}"),
-        None => format!(
+    let keep = if config.source.adapter.has_outbox() {
+        format!(
             "to keep the checkpoints, dead letters and pauses of sink {old}, first run postrider \
              consumers rename {old} {new}{selection}"
-        ),
+        )
+    } else {
+        format!("keep the name {old}, because {SLOT_HAS_NAME}")
     };
     format!("{keep}; if sink {new} shall start anew, run postrider config apply{selection}")
 }

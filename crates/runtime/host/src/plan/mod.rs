@@ -12,7 +12,7 @@ use std::time::Duration;
 use postrider_adapter::OpenSource;
 use postrider_core::{ActiveControl, ConsumerName, Notice, Result, SinkMark, codes, pluralise};
 
-use crate::admission::{Comparison, describe_rename_remedy, list_recorded};
+use crate::admission::{Comparison, advise_rename, list_recorded};
 use crate::config::{Config, SinkConfig};
 use crate::error::log_notice;
 use crate::pauses::describe_pause;
@@ -134,7 +134,7 @@ impl Plan {
         let comparison = Comparison { config, sinks: &sinks, setups: &plan.setups };
         plan.warnings.extend(comparison.list_replaced());
         plan.add_former_names(opened, config);
-        plan.add_findings(&strays, &totals, config, opened, stage);
+        plan.add_findings(&strays, &totals, config, stage);
         Ok(plan)
     }
 
@@ -186,11 +186,10 @@ impl Plan {
         strays: &[&ConsumerName],
         totals: &BTreeMap<&ConsumerName, Total>,
         config: &Config,
-        opened: &OpenSource,
         stage: Stage,
     ) {
         for sink in &self.sinks {
-            self.warnings.extend(sink.describe_rename(config, opened, stage));
+            self.warnings.extend(sink.describe_rename(config, stage));
             if sink.change == Change::New && sink.skipped > 0 {
                 let (name, events) = (&sink.name, pluralise(sink.skipped, "event"));
                 let problem =
@@ -252,12 +251,7 @@ impl SinkPlan {
         format!("sink {} is {change}{}", self.name, send.unwrap_or_default())
     }
 
-    fn describe_rename(
-        &self,
-        config: &Config,
-        opened: &OpenSource,
-        stage: Stage,
-    ) -> Option<Notice> {
+    fn describe_rename(&self, config: &Config, stage: Stage) -> Option<Notice> {
         let Self { name, dead_letters, .. } = self;
         let former = self.change.former_name()?;
         let will = if stage == Stage::Applying { "will" } else { "would" };
@@ -273,7 +267,7 @@ impl SinkPlan {
         if *dead_letters > 0 {
             text += &format!(", and not wait for its {}", pluralise(*dead_letters, "dead letter"));
         }
-        let mut remedy = describe_rename_remedy(opened, config, former, name);
+        let mut remedy = advise_rename(config, former, name);
         if stage == Stage::Applying {
             let (name, selection) = (quote_word(name.as_str()), config.format_selection());
             remedy = format!(
