@@ -9,7 +9,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use postrider_core::{Action, Notice, RelayStore};
 use postrider_relay::{Placement, RelayOptions, Slots, SystemClock};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::board::Concern;
@@ -53,25 +53,22 @@ pub(super) fn join(
     Ok(Box::pin(async move {
         let show = |problem| context.board().set_problem(Concern::OpeningControl, problem);
         let report = |why: Notice| show(Some(why.prefixed("cannot use the control database: ")));
-        let (sender, receiver) = oneshot::channel();
         let open = wait_for_source(&control, &route, &report).then(async |opened| {
             show(None);
             // If reading the controls fails, an old request looks new and causes one needless
             // reload.
             let controls = opened.store.read_controls().await.unwrap_or_default();
-            let _ = sender.send((opened.store.clone(), controls));
-            opened.store
+            (opened.store, find_request(&controls, &this.group))
         });
+        let open = open.boxed().shared();
+        let store = open.clone().map(|(store, _)| store);
         let follow = async {
             while slots.changed().await.is_ok() {
                 context.send(Message::SlotsChanged(slots.borrow_and_update().clone()));
             }
         };
         let take_part = async {
-            let Some(Ok((store, controls))) = stop.run_until_cancelled(receiver).await else {
-                return;
-            };
-            let handled = find_request(&controls, &this.group);
+            let Some((store, handled)) = stop.run_until_cancelled(open).await else { return };
             let mut presence = Presence::new(&store, &this.relay, &this.group);
             let answer = async {
                 let answering = async {
@@ -83,7 +80,7 @@ pub(super) fn join(
             };
             tokio::join!(answer, this.share(&store, &stop));
         };
-        tokio::join!(placement.run(open, stop.clone()), follow, take_part);
+        tokio::join!(placement.run(store, stop.clone()), follow, take_part);
     }))
 }
 
