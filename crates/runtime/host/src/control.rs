@@ -156,7 +156,8 @@ impl<'a> Operator<'a> {
             let count =
                 letters.requeue(&filter).await.source_context("requeue the key's events")?;
             if ended.is_empty() && count > 0 {
-                self.record("requeue", describe_dead_letters(count, &filter)).await?;
+                self.change("requeue", describe_dead_letters(count, &filter), &|_| false, &[])
+                    .await?;
             }
         }
         Ok(ended)
@@ -220,7 +221,7 @@ impl<'a> Operator<'a> {
             adapter.check_partitions(count.into()).map_err(|error| Usage(error.chain()))?;
         }
         raise(count).await.source_context("raise the number of partitions")?;
-        self.record("raise", format!("to {count} partitions")).await.map(drop)
+        self.change("raise", format!("to {count} partitions"), &|_| false, &[]).await.map(drop)
     }
 
     /// Asks every relay to read its configuration file again. Returns the number of the request's
@@ -270,10 +271,6 @@ impl<'a> Operator<'a> {
             }
             _ => false,
         }
-    }
-
-    async fn record(&self, verb: &str, detail: String) -> Result<u64> {
-        self.change(verb, detail, &|_| false, &[]).await
     }
 
     pub(crate) async fn remove(

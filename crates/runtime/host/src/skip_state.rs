@@ -22,6 +22,7 @@ const SEARCH_TIME: Duration = Duration::from_secs(2);
 const PAGE: BatchLimit = BatchLimit { records: 512, bytes: 4 * 1024 * 1024 };
 
 /// The place of one event, for one sink.
+#[derive(Clone)]
 pub struct Skip {
     pub(crate) sink: ConsumerName,
     pub(crate) partition: PartitionId,
@@ -56,12 +57,8 @@ impl Skip {
 
     /// Returns the control that asks the relays for this skip.
     pub fn to_control(&self) -> Control {
-        let Self { sink, partition, position } = self;
-        Control::Skip {
-            sink: sink.clone(),
-            partition: partition.clone(),
-            position: position.clone(),
-        }
+        let Self { sink, partition, position } = self.clone();
+        Control::Skip { sink, partition, position }
     }
 
     /// Reads the checkpoint first. A dead letter is written before a checkpoint passes its event,
