@@ -12,7 +12,7 @@ use postrider_host::consumers::Rename;
 use postrider_host::control::Operator;
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::open;
-use postrider_host::partitions::{read_rows, read_standing};
+use postrider_host::partitions::{count_whole, read_rows};
 use serde_json::{Value as Json, json};
 
 use super::action::{Action, Effect, Mode, Turn};
@@ -91,10 +91,10 @@ impl CommandResult for Listing {
 
 async fn list(config: &Config) -> Result<Listing> {
     let opened = open(config).await?;
-    let standing = read_standing(&opened).await.source_context("read checkpoints")?;
-    let progress = &standing.whole;
+    let own = read_rows(&opened).await.source_context("read checkpoints")?;
+    let progress = &count_whole(&opened, &own).await.source_context("read checkpoints")?;
     let is_counted = opened.tables.is_none();
-    let pairs = standing.own.iter().zip(progress);
+    let pairs = own.iter().zip(progress);
     let list = Vec::from_iter(pairs.map(|pair| progress_to_json(pair, is_counted)));
     let rows = Vec::from_iter(progress.iter().map(|one| {
         vec![

@@ -17,7 +17,7 @@ use postrider_core::{
 use postrider_host::config::{Config, Requirement};
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::open;
-use postrider_host::partitions::{list_open, read_standing};
+use postrider_host::partitions::{count_whole, list_open, read_rows};
 use postrider_host::serve::ReaderConfig;
 use serde_json::{Value as Json, json};
 
@@ -161,7 +161,8 @@ async fn count(
 
 /// Reads the checkpoints, except those of the feed's readers, which count no events.
 async fn read_sinks(opened: &OpenSource) -> Result<Vec<ConsumerProgress>> {
-    let mut rows = read_standing(opened).await.source_context("read the checkpoints")?.whole;
+    let own = read_rows(opened).await.source_context("read the checkpoints")?;
+    let mut rows = count_whole(opened, &own).await.source_context("read the checkpoints")?;
     rows.retain(|row| !ReaderConfig::is_consumer(&row.consumer));
     Ok(rows)
 }

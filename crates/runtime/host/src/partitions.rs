@@ -32,14 +32,6 @@ pub async fn list_open(opened: &OpenSource) -> Result<Vec<PartitionId>> {
     Ok(listed.filter(|one| one.state == PartitionState::Open).map(|one| one.id).collect())
 }
 
-/// The progress of all consumers, counted in two ways. Both have the same rows in the same order.
-pub struct Standing {
-    /// The rows in which `pending` counts only the row's own partition, as the JSON output does.
-    pub own: Vec<ConsumerProgress>,
-    /// The rows in which `pending` also counts the events of the partition's successors.
-    pub whole: Vec<ConsumerProgress>,
-}
-
 /// Reads the progress of the feed's readers, if the source's own checkpoints leave them out. Those
 /// of a log do, because the readers read the table.
 pub(crate) async fn read_table_readers(opened: &OpenSource) -> Result<Vec<ConsumerProgress>> {
@@ -51,7 +43,8 @@ pub(crate) async fn read_table_readers(opened: &OpenSource) -> Result<Vec<Consum
     Ok(rows)
 }
 
-/// Reads a row for each consumer and partition.
+/// Reads a row for each consumer and partition. Its `pending` counts only the row's own partition,
+/// as the JSON output does.
 ///
 /// # Errors
 /// When the database fails.
@@ -59,15 +52,17 @@ pub async fn read_rows(opened: &OpenSource) -> Result<Vec<ConsumerProgress>> {
     Ok([opened.store.checkpoints.progress().await?, read_table_readers(opened).await?].concat())
 }
 
-/// Reads the progress of all consumers.
+/// Returns the same rows, in which `pending` also counts the events of the partition's successors.
 ///
 /// # Errors
 /// When the database fails.
-pub async fn read_standing(opened: &OpenSource) -> Result<Standing> {
-    let own = read_rows(opened).await?;
-    let mut whole = own.clone();
+pub async fn count_whole(
+    opened: &OpenSource,
+    own: &[ConsumerProgress],
+) -> Result<Vec<ConsumerProgress>> {
+    let mut whole = own.to_vec();
     add_successors(opened, &mut whole, COUNT_TIMEOUT).await?;
-    Ok(Standing { own, whole })
+    Ok(whole)
 }
 
 /// For each closed partition that a consumer has not finished, adds the events of the successor

@@ -17,7 +17,7 @@ use postrider_relay::{STALL_AFTER, SystemClock};
 
 use crate::config::Config;
 use crate::error::SourceContext;
-use crate::partitions::{Standing, read_standing};
+use crate::partitions::{count_whole, read_rows};
 use crate::pauses::describe_pause;
 use crate::setups::Setups;
 
@@ -185,8 +185,8 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Reads the group's progress from the source. Also returns [`Standing::own`]: the rows in
-    /// which `pending` leaves out the events of successor partitions.
+    /// Reads the group's progress from the source. Also returns the rows in which `pending` leaves
+    /// out the events of successor partitions.
     ///
     /// # Errors
     /// When the database fails.
@@ -195,8 +195,8 @@ impl Progress {
         group: GroupName,
     ) -> Result<(Self, Vec<ConsumerProgress>)> {
         let leases = opened.store.leases.leases(&group).await.source_context("read leases")?;
-        let Standing { own, whole: consumers } =
-            read_standing(opened).await.source_context("read checkpoints")?;
+        let own = read_rows(opened).await.source_context("read checkpoints")?;
+        let consumers = count_whole(opened, &own).await.source_context("read checkpoints")?;
         let filtered = opened.store.checkpoints.count_filtered().await;
         let filtered = filtered.source_context("read checkpoints")?;
         let later = count_later(opened).await;
