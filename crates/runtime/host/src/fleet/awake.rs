@@ -3,7 +3,7 @@
 //! Invariant: a run ends within a bounded time after it is asked to stop, so a relay that hangs
 //! still frees its connections.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -170,9 +170,7 @@ fn list_slots(log: &LogStatus) -> Vec<String> {
 }
 
 fn hash(value: impl Hash) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    value.hash(&mut hasher);
-    hasher.finish()
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(value)
 }
 
 /// Updates the failing sinks. Each wake of a member starts a new relay, so a sink keeps its mark

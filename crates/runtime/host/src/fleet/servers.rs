@@ -9,13 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use postrider_adapter::fleet_codes::FLEET_WATCH;
-use postrider_adapter::{ActivityMark, ServerWatch, WorkFinder};
+use postrider_adapter::{ActivityMark, ServerWatch};
 use postrider_core::{Error, Result};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
 use super::board::Concern;
 use super::context::{Context, Message};
+use super::member::WorkChecker;
 use super::schedule::{Id, Server};
 
 /// The timeout for reading a server's statistics. It equals the default timeout for connecting.
@@ -25,8 +26,8 @@ const TRIED_LOGINS: usize = 3;
 /// The shortest pause after a failed read, because the server may log each refused login.
 const RETRY_EVERY: Duration = Duration::from_secs(2);
 
-/// The members of one server, with the names of their databases.
-type Databases = BTreeMap<Id, (Arc<str>, Arc<dyn WorkFinder>)>;
+/// The members of one server.
+type Databases = BTreeMap<Id, Arc<WorkChecker>>;
 
 /// Runs one task for each server that has a member which can sleep. The task polls the server's
 /// statistics, to detect writes to the members' databases.
@@ -44,8 +45,7 @@ impl Servers {
         Self { context, every, permits, lists: BTreeMap::new(), tasks: JoinSet::new() }
     }
 
-    pub(super) fn add(&mut self, server: &Server, id: Id, name: &str, finder: Arc<dyn WorkFinder>) {
-        let database = (name.into(), finder);
+    pub(super) fn add(&mut self, server: &Server, id: Id, database: Arc<WorkChecker>) {
         if let Some(list) = self.lists.get(server) {
             return list.send_modify(|list| drop(list.insert(id, database)));
         }
@@ -142,12 +142,12 @@ impl ServerWatcher {
             Some(watch) if databases.contains_key(&self.login) => watch,
             _ => {
                 let next = databases.range(self.login + 1..).chain(databases).next();
-                let Some((id, (_, finder))) = next else { return Ok(Vec::new()) };
+                let Some((id, checker)) = next else { return Ok(Vec::new()) };
                 self.login = *id;
-                finder.watch_server()
+                checker.finder.watch_server()
             }
         };
-        let names = Vec::from_iter(databases.values().map(|(name, _)| &**name));
+        let names = Vec::from_iter(databases.values().map(|checker| checker.database.as_str()));
         let read = tokio::time::timeout(READ_TIMEOUT, watch.read_marks(&names)).await;
         let tokens = read.map_err(|_| Error::transient("no answer in time"))??;
         *open = Some(watch);

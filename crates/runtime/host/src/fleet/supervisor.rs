@@ -326,7 +326,7 @@ impl Supervisor {
         let server = Arc::clone(&member.server);
         let id = self.schedule.add(server, member.need, role, self.started_at.elapsed());
         if let Some(checker) = &member.checker {
-            self.servers.add(&member.server, id, &checker.database, Arc::clone(&checker.finder));
+            self.servers.add(&member.server, id, Arc::clone(checker));
         }
         self.ids.insert(name.to_owned(), id);
         self.members.insert(id, member);
