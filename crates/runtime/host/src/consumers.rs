@@ -109,7 +109,7 @@ impl Rename<'_> {
         if wanted.find(&id).is_none() {
             if !used.contains(&id) {
                 return Ok(None);
-            } else if [old, new].iter().all(|name| config.find_options(name).is_none()) {
+            } else if [old, new].iter().all(|name| config.find_sink(name).is_none()) {
                 return refuse(format!(
                     "only a sink can be renamed, and this configuration has neither sink {old} \
                      nor sink {new}; run the command with the relay's file"

@@ -47,8 +47,7 @@ impl RouteHandle {
         let Fault { code: effect, cause, sink, is_unready, mut text, stuck, .. } = fault;
         let sink = if fault.is_of_sink { sink } else { None };
         let config = self.config.borrow().clone();
-        if let Some(one) = config.sinks.iter().find(|one| Some(&one.options.name) == sink.as_ref())
-        {
+        if let Some(one) = sink.as_ref().and_then(|name| config.find_sink(name)) {
             let hosts = one.chosen.adapter.list_hosts(&one.chosen.section);
             let mut facts = Vec::from_iter(hosts.iter().map(|host| format!("at {host}")));
             facts.push(format!("on relay {}", running.id));

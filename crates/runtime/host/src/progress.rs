@@ -157,7 +157,7 @@ pub(crate) async fn is_any_parked(opened: &OpenSource) -> postrider_core::Result
 }
 
 fn describe_consumer(name: &ConsumerName, config: &Config) -> String {
-    let kind = if config.find_options(name).is_some() { "sink" } else { "consumer" };
+    let kind = if config.find_sink(name).is_some() { "sink" } else { "consumer" };
     format!("{kind} {:?}", name.as_str())
 }
 
@@ -422,7 +422,7 @@ impl Progress {
         let own = self.consumers.iter().filter(|one| one.consumer == *name);
         let busy = Vec::from_iter(own.filter(|one| one.pending > 0));
         let turns = Duration::from_secs(2 * busy.len() as u64);
-        let rate = config.find_options(name).and_then(|options| options.rate);
+        let rate = config.find_sink(name).and_then(|sink| sink.options.rate);
         let wait = rate.map_or(Duration::ZERO, |rate| turns / rate.per_second);
         let limit = STALL_AFTER + config.relay.checkpoint_every + wait;
         let is_old = |time: Timestamp| self.now.since(time) > limit;

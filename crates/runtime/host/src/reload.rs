@@ -156,7 +156,7 @@ impl Reloader {
             presence.renew(RelaySetup::of(new));
         } else {
             recorded = admit(opened, new, &mut presence).await?.before;
-            let added = new.sinks.iter().filter(|it| old.find_options(&it.options.name).is_none());
+            let added = new.sinks.iter().filter(|it| old.find_sink(&it.options.name).is_none());
             if let Err(error) = starts::save(opened, &Vec::from_iter(added), id, None).await {
                 if admit(opened, old, &mut presence).await.is_ok() {
                     self.release_former_sinks(&presence);

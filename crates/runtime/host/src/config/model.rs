@@ -284,9 +284,9 @@ impl Config {
         Problems::check(&self.file, problems).map(|()| sinks)
     }
 
-    /// Returns the options of the sink with this name.
-    pub(crate) fn find_options(&self, name: &ConsumerName) -> Option<&SinkOptions> {
-        self.sinks.iter().map(|sink| &sink.options).find(|options| options.name == *name)
+    /// Returns the sink with this name.
+    pub(crate) fn find_sink(&self, name: &ConsumerName) -> Option<&SinkConfig> {
+        self.sinks.iter().find(|sink| sink.options.name == *name)
     }
 
     /// Lets the source's adapter check its settings, unless an `env:` or `file:` value was not
@@ -322,7 +322,7 @@ impl Config {
 
     /// Returns whether a sink or a reader of the feed has this consumer name.
     pub fn has_consumer(&self, name: &ConsumerName) -> bool {
-        self.find_options(name).is_some() || self.list_readers().contains(name)
+        self.find_sink(name).is_some() || self.list_readers().contains(name)
     }
 
     /// Lists the consumers of the feed's readers that retention waits for.
@@ -333,7 +333,7 @@ impl Config {
 
     /// Returns whether a consumer is a reader of the feed, in this file or in another.
     pub fn is_reader(&self, name: &ConsumerName) -> bool {
-        ReaderConfig::is_consumer(name) && self.find_options(name).is_none()
+        ReaderConfig::is_consumer(name) && self.find_sink(name).is_none()
     }
 
     /// Returns whether this file shows that a consumer is no longer used. A file without `[serve]`

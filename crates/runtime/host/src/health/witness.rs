@@ -37,7 +37,7 @@ type PostedEvent = (Option<String>, Key, PartitionId, Position, Option<String>);
 impl Witness {
     pub(super) fn new(fault: Fault, relay: &RelayStatus, config: &Config) -> Self {
         let sink = fault.sink.clone().filter(|_| fault.is_of_sink);
-        let own = config.sinks.iter().find(|one| Some(&one.options.name) == sink.as_ref());
+        let own = sink.as_ref().and_then(|name| config.find_sink(name));
         let failures = sink.as_ref().map(|sink| relay.list_failures(sink)).unwrap_or_default();
         let last = failures.iter().find(|one| one.error.code() == fault.cause);
         let status = last.and_then(|one| one.error.evidence()).and_then(Evidence::status);

@@ -117,12 +117,11 @@ impl Plan {
         let mut plan = Self { setups, ..Self::default() };
         let counter = Counter { opened, totals: &totals, time: count_time };
         for (name, change) in changes {
-            let sink = config.sinks.iter().find(|sink| sink.options.name == name);
             let is_counted = counts_all || !totals.contains_key(&name);
             let dead_letters = totals.get(change.former_name().unwrap_or(&name));
             let dead_letters = dead_letters.map_or(0, |total| total.parked);
             let mut one = SinkPlan { name, change, send: None, again: 0, skipped: 0, dead_letters };
-            if is_counted && let Some(sink) = sink {
+            if is_counted && let Some(sink) = config.find_sink(&one.name) {
                 one.count(sink, &counter).await?;
             }
             plan.sinks.push(one);
