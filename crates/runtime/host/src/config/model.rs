@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -397,6 +397,7 @@ impl Config {
 
 /// The sections that the parser could read.
 pub(super) struct ParsedSections {
+    pub(super) file: PathBuf,
     pub(super) kinds: Kinds,
     pub(super) source: Option<SourceSection>,
     pub(super) sinks: Vec<SinkSection>,
@@ -410,11 +411,7 @@ pub(super) struct ParsedSections {
 
 /// Builds a configuration, and reports each broken rule to `reader`. Returns `None` only after a
 /// problem was reported.
-pub(super) fn build(
-    mut parts: ParsedSections,
-    file: &Path,
-    reader: &mut Reader<'_>,
-) -> Option<Config> {
+pub(super) fn build(mut parts: ParsedSections, reader: &mut Reader<'_>) -> Option<Config> {
     set_relay_defaults(&mut parts);
     let [relay_section, admin, log_section, trace] = &parts.fixed;
     let relay = read_relay(reader, relay_section);
@@ -436,7 +433,7 @@ pub(super) fn build(
     }
     let serve = ServeSettings::new(parts.serve, relay.retention, reader);
     Some(Config {
-        file: file.to_owned(),
+        file: parts.file,
         kinds: parts.kinds,
         source: parts.source?,
         sinks,

@@ -100,8 +100,8 @@ impl<'a> Input<'a> {
 
     /// Reads and checks the sections of one route.
     pub(super) fn parse_route(self, rest: DeTable<'a>, role: Role<'a>) -> Result<Config, Problems> {
-        let Self { kinds, file, requirement, lookup, .. } = self;
-        let reader = self.start_reader();
+        let Self { kinds, requirement, lookup, .. } = self;
+        let (file, reader) = (self.file.to_owned(), self.start_reader());
         let (weak, references) = Default::default();
         let mut document = Document { kinds, role, reader, rest, weak, references };
         let source = document.read_source();
@@ -118,8 +118,8 @@ impl<'a> Input<'a> {
         let sinks = document.read_sinks(tried);
         document.report_unknown_sections();
         let Document { mut reader, weak, references, .. } = document;
-        let sections = ParsedSections { kinds, source, sinks, fixed, serve, weak, references };
-        let config = model::build(sections, file, &mut reader);
+        let parts = ParsedSections { file, kinds, source, sinks, fixed, serve, weak, references };
+        let config = model::build(parts, &mut reader);
         reader.check()?;
         // The adapter's own rules run only after all values have parsed, because an adapter would
         // mistake a refused value for a missing one.
