@@ -253,13 +253,16 @@ fn is_outdated(report: Option<Report>) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use postrider_core::Clock;
+    use postrider_relay::SystemClock;
+
     use super::*;
 
     #[test]
     fn old_figures_are_overdue_only_once_they_have_lasted_without_a_break() {
         let set_counted = |board: &mut Board, is_counted: bool| {
             let row = board.rows.entry("acme".to_owned()).or_default();
-            row.counted_at = Some(postrider_core::Timestamp::default());
+            row.counted_at = Some(SystemClock.now());
             if !is_counted {
                 row.keep_last_report();
             }
