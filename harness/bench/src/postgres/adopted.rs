@@ -1,11 +1,12 @@
 //! What the triggers of an adopted table cost its writers, and how reading its deleted rows scales.
 //!
-//! Invariant: the baseline is the same adopted table without the triggers. The statements run in a
-//! loop on the server, so that no round trip and no flush of the log hides their cost.
+//! Invariant: the baseline is the same adopted table without the triggers. The statements are
+//! prepared and sent together, so that no round trip and no flush of the log hides their cost.
 
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
+use uuid::Uuid;
 
 use super::BenchSettings;
 use super::server::{BenchServer, Session, store};
@@ -13,9 +14,8 @@ use crate::figure::{Goal, Report};
 
 const TRANSACTIONS: u64 = 5_000;
 const MANY_ROWS: u64 = 200_000;
-const INSERT: &str = "INSERT INTO TABLE_NAME VALUES (new_id, 'order', '42', 'Placed',
-    jsonb_build_object('a', repeat('x', 200)));";
-const DELETE: &str = "DELETE FROM TABLE_NAME WHERE id = new_id;";
+const INSERT: &str = "EXECUTE insert_row('ID');";
+const DELETE: &str = "EXECUTE delete_row('ID');";
 
 pub(super) async fn measure(
     report: &mut Report,
@@ -63,12 +63,15 @@ pub(super) async fn measure(
 
 /// Returns the microseconds of one transaction with these statements.
 async fn time_writes(session: &Session, table: &str, statements: &str, count: u64) -> Result<f64> {
-    let statements = statements.replace("TABLE_NAME", table);
-    let sql = format!(
-        "DO $$ DECLARE new_id uuid; BEGIN FOR n IN 1..{count} LOOP
-            new_id := gen_random_uuid(); {statements} COMMIT;
-        END LOOP; END $$"
+    let prepare = format!(
+        "DEALLOCATE ALL; PREPARE delete_row (uuid) AS DELETE FROM {table} WHERE id = $1;
+        PREPARE insert_row (uuid) AS INSERT INTO {table}
+            VALUES ($1, 'order', '42', 'Placed', jsonb_build_object('a', repeat('x', 200)))"
     );
+    session.run(&prepare).await?;
+    let format_one =
+        |_| format!("BEGIN; {} COMMIT;", statements.replace("ID", &Uuid::new_v4().to_string()));
+    let sql = String::from_iter((0..count).map(format_one));
     let began = Instant::now();
     session.run(&sql).await?;
     Ok(began.elapsed().as_secs_f64() * 1e6 / count as f64)

@@ -52,7 +52,8 @@ $body$;
 -- Saves the rows of the table or partition `truncated` that retention has not passed. It also saves
 -- those of the partitions below it that have no trigger of their own yet.
 CREATE OR REPLACE FUNCTION {schema}.save_truncated_rows(outbox text, truncated regclass)
-RETURNS void LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+RETURNS void LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp SET row_security = on
+AS $body$
 DECLARE
     passed_seq bigint;
     oldest_xid pg_catalog.xid8;

@@ -78,11 +78,21 @@ DECLARE
             ' IS NOT DISTINCT FROM (r.created_at, r.key, r.payload)'
             ' AND (t.id_number IS NOT NULL OR t.id IS NOT DISTINCT FROM r.id) OFFSET 0)'
             ' ELSE true END', twin) END;
+    -- A search by ctid would visit every partition for each row. So the rows of a table that has
+    -- partitions come whole, although the server then fetches all their large values.
+    has_parts boolean := (SELECT c.relkind = 'p' FROM pg_class AS c WHERE c.oid = relations.source);
+    all_rows  pg_catalog.text := CASE WHEN has_parts
+        THEN format('(SELECT %1$I.%2$I(o.*) AS xid, %1$I.%3$I(o.*) AS seq, false AS is_kept, o.ctid,'
+            ' o AS whole FROM %4$s AS o UNION ALL SELECT k.xid, k.seq, true, k.ctid, NULL'
+            ' FROM %5$s AS k)', {schema_text}, adoption.outbox || '_row_xid',
+            adoption.outbox || '_row_seq', relations.source, kept)
+        ELSE format('%I.%I', {schema_text}, adoption.outbox || '_rows') END;
     -- Each finds the event `r` for the row `u`: in the table, among the kept events, or by mapping
     -- a kept row now.
     searches  pg_catalog.text[] := ARRAY[
-        format('r.* FROM %s AS o, %s(o.*) AS r WHERE NOT u.is_kept AND o.tableoid = u.tableoid'
-            ' AND o.ctid = u.ctid', relations.source, to_event),
+        format(CASE WHEN has_parts THEN 'r.* FROM %2$s(u.whole) AS r WHERE NOT u.is_kept'
+            ELSE 'r.* FROM %s AS o, %s(o.*) AS r WHERE NOT u.is_kept AND o.tableoid = u.tableoid'
+                ' AND o.ctid = u.ctid' END, relations.source, to_event),
         format('r.created_at, coalesce(%I.%I(r.id_number), r.id) AS id, r.key, r.topic, r.type,'
             ' r.content_type, r.headers, r.payload FROM %s AS r WHERE u.is_kept'
             ' AND r.ctid = u.ctid AND r.unmapped IS NULL', {schema_text},
@@ -93,12 +103,12 @@ DECLARE
 BEGIN
     -- In a union of the three searches, the server would also compute the columns that a query does
     -- not use, such as a large payload.
-    RETURN format('SELECT u.xid, u.seq, %s FROM %I.%I AS u %s'
+    RETURN format('SELECT u.xid, u.seq, %s FROM %s AS u %s'
         ' WHERE coalesce(e1.is_found, e2.is_found, e3.is_found)',
         (SELECT string_agg(format('coalesce(e1.%1$I, e2.%1$I, e3.%1$I)%2$s AS %1$I', c.attname,
                 ' COLLATE ' || nullif(c.attcollation, 0)::regcollation), ', ' ORDER BY c.attnum)
             FROM pg_attribute AS c WHERE c.attrelid = relations.view AND c.attnum > 2),
-        {schema_text}, adoption.outbox || '_rows',
+        all_rows,
         (SELECT string_agg(format('LEFT JOIN LATERAL (SELECT true AS is_found, %s AND %s OFFSET 0)'
                 ' AS e%s ON true', s.search, is_first, s.n), ' ' ORDER BY s.n)
             FROM unnest(searches) WITH ORDINALITY AS s (search, n)));

@@ -190,6 +190,11 @@ async fn partitions_deliver_each_row_once(version: Version) {
             "1 2",
         ),
         ("1; 2; 3; UPDATE box SET note = 2", "1 2 3"),
+        (
+            "1; ALTER TABLE box ALTER key TYPE text, ADD extra int; 2; DELETE FROM box;
+            ALTER TABLE box RENAME type TO kind; 3; DELETE FROM box; ALTER TABLE box DROP extra; 4",
+            "1 2 3 4",
+        ),
         ("UPDATE box SET note = 1; 4; UPDATE box SET note = 2; DELETE FROM box", "4"),
         // A detached partition keeps a trigger, but its later rows are no events.
         (
@@ -290,8 +295,11 @@ async fn a_bulk_delete_uses_no_subtransaction_ids() {
 }
 
 async fn a_batch_reads_only_its_own_rows(version: Version) {
-    for add_columns in [true, false] {
-        let table = Adopted::create(version, add_columns).await;
+    for add_columns in [Some(true), Some(false), None] {
+        let table = match add_columns {
+            Some(add_columns) => Adopted::create(version, add_columns).await,
+            None => Adopted::create_partitioned(version).await,
+        };
         let read = "SELECT count(id) FROM postrider.box_read(0, 0, 100, 1000000)";
         // The plans are made while the tables are empty.
         table.run(&format!("1; ANALYZE; SELECT postrider.tick('box', 0); {read}")).await;
@@ -302,7 +310,7 @@ async fn a_batch_reads_only_its_own_rows(version: Version) {
             )
             .await;
         let touched = "SELECT sum(pg_stat_get_xact_tuples_returned(oid))::bigint FROM pg_class
-            WHERE relname ~ '^box(_kept)?($|_.*(idx|pkey)$)'";
+            WHERE relname ~ '^box(_kept|_1)?($|_.*(idx|pkey)$)'";
         let before: i64 = query_value(&table.app, touched).await;
         assert_eq!(query_value::<i64>(&table.app, read).await, 100);
         let touched = query_value::<i64>(&table.app, touched).await - before;

@@ -10,9 +10,10 @@
 -- - Whatever a migration has done to the table, these functions raise no error. They wait for no
 --   lock that a relay takes, and read no table that the application's transactions write.
 
--- Saves one row, whose xmin is `written`. Only the reads are in blocks with an EXCEPTION clause,
--- because a write there would use up a subtransaction id for each row.
-CREATE OR REPLACE FUNCTION {schema}.{outbox_save}(deleted anyelement, written xid) RETURNS void
+-- Saves one row, whose xmin is `written`, and returns whether it had to. Only the reads are in a
+-- block with an EXCEPTION clause, because a write there would use up a subtransaction id for each
+-- row.
+CREATE OR REPLACE FUNCTION {schema}.{outbox_save}(deleted anyelement, written xid) RETURNS boolean
 LANGUAGE plpgsql VOLATILE SET plan_cache_mode = force_generic_plan
 {text_settings}
 SET search_path = pg_catalog, pg_temp AS $body$
@@ -34,7 +35,7 @@ BEGIN
             (SELECT {schema}.find_fitting_table({outbox_text})) AS m (source)
         WHERE m.source IS NULL OR coalesce(r.seq > passed_seq, r.seq IS NOT NULL);
         IF NOT FOUND THEN
-            RETURN;
+            RETURN false;
         END IF;
         is_mapped := event.source IS NOT NULL;
     EXCEPTION WHEN OTHERS THEN
@@ -44,28 +45,29 @@ BEGIN
         INSERT INTO {schema}.{outbox_kept} VALUES (event.xid, event.seq, event.created_at, event.id,
             event.key, event.topic, event.type, event.content_type, event.headers, event.payload,
             event.id_number, written);
-        RETURN;
+        RETURN true;
     END IF;
     INSERT INTO {schema}.{outbox_kept} (xid, seq, written, unmapped)
         SELECT u.xid, u.seq, written, u.unmapped
         FROM {schema}.describe_unmapped_row({outbox_text}, deleted) AS u
         WHERE coalesce(u.seq > passed_seq, u.seq IS NOT NULL);
+    RETURN FOUND;
 END
 $body$;
 
 -- The function of all triggers that adopted/triggers.sql creates. It runs with the rights of the
 -- role that adopted the table, so the application needs no further privilege.
 CREATE OR REPLACE FUNCTION {schema}.{outbox_keep}() RETURNS trigger
-LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
-SET row_security = on AS $body$
+LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    -- An assignment costs less than a PERFORM.
+    unused boolean;
 BEGIN
     IF TG_OP = 'DELETE' THEN
-        -- NAME_empty sets this while retention deletes rows.
-        IF current_setting('postrider.pruning', true)
-            IS DISTINCT FROM {schema_text} || '.' || {outbox_text}
-        THEN
-            PERFORM {schema}.{outbox_save}(OLD, OLD.xmin);
-        END IF;
+        -- NAME_empty sets postrider.pruning while retention deletes rows.
+        unused := CASE WHEN current_setting('postrider.pruning', true)
+                IS DISTINCT FROM {schema_text} || '.' || {outbox_text}
+            THEN {schema}.{outbox_save}(OLD, OLD.xmin) END;
         RETURN NULL;
     END IF;
     BEGIN
