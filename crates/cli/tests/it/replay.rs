@@ -27,7 +27,7 @@ fn the_first_replay_covers_every_committed_row_whatever_its_time() {
             r#"create table ob (id bigserial primary key, key text default 'k',
                 topic text default 't', type text default 'T', payload text default '',
                 ahead timestamptz default now() + interval '1 hour');
-            select postrider.adopt_table('ob', '{{"key": "key", "topic": "topic"{time}}}', add_columns => false)"#
+            select postrider.adopt_table('ob', '{{"key": "key", "topic": "topic"{time}}}', false)"#
         );
         database.psql(&adopt).expect("adopted");
         init(kind, "ob");

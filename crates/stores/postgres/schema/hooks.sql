@@ -183,15 +183,19 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.hook_add_triggers() RETURNS SETOF text
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    adoption {schema}.adopted%ROWTYPE;
+    adoption    {schema}.adopted%ROWTYPE;
+    was_missing boolean;
 BEGIN
     FOR adoption IN SELECT * FROM {schema}.adopted AS a WHERE {schema}.reads_kept_rows(a.outbox)
-        AND EXISTS (SELECT FROM {schema}.list_keep_triggers(a.outbox) AS t
-            WHERE t.state IS DISTINCT FROM 'A') ORDER BY a.outbox
+        ORDER BY a.outbox
     LOOP
+        -- This needs no right on the table, so a failure below must not undo it.
+        PERFORM {schema}.grant_keep_function(adoption.outbox);
         BEGIN
+            was_missing := {schema}.find_keep_problem(adoption.outbox) IS NOT NULL;
             PERFORM {schema}.keep_deleted_rows(adoption.outbox);
-            RETURN NEXT format('gave %s the triggers that keep its deleted rows', adoption.source);
+            RETURN QUERY SELECT format('gave %s the triggers that keep its deleted rows',
+                adoption.source) WHERE was_missing;
         EXCEPTION WHEN lock_not_available OR insufficient_privilege THEN
             RAISE WARNING '%', coalesce({schema}.find_keep_problem(adoption.outbox), SQLERRM);
         END;

@@ -48,7 +48,8 @@ const TABLE: &str = "CREATE SCHEMA app; CREATE TABLE app.outboxevent (
         aggregatetype varchar(255) NOT NULL, aggregateid varchar(255) NOT NULL,
         type varchar(255) NOT NULL, payload text)";
 const COLUMNS: &str = "SELECT postrider.adopt_table('app.outboxevent', add_columns => true)";
-const NUMBERED: &str = "SELECT postrider.adopt_table('app.outboxevent', '{\"number\": \"number\"}', add_columns => false)";
+const NUMBERED: &str =
+    "SELECT postrider.adopt_table('app.outboxevent', '{\"number\": \"number\"}', false)";
 const PUBLISH_ALL: &str =
     "CREATE PUBLICATION postrider_outboxevent FOR TABLE app.outboxevent WITH (publish = insert)";
 /// A publication with a column list.
@@ -319,7 +320,7 @@ async fn a_partitioned_table_is_read_as_its_root(version: Version) {
     let found = read_records(&mut sink, 3).await;
     assert_eq!(payloads(&found), ["one", "two", "two"]);
     let by_view = "SELECT string_agg(id::text, ' ' ORDER BY seq) FROM postrider.outboxevent";
-    let ids = format!("{} {}", found[0].event.id(), found[2].event.id());
+    let ids = Vec::from_iter(found.iter().map(|it| it.event.id().to_string())).join(" ");
     assert_eq!(query_value::<String>(&session, by_view).await, ids);
 }
 
@@ -381,11 +382,11 @@ async fn without_transaction_ids_all_rows_come_again_with_the_same_ids(version: 
     sink.confirm(&begun[0].position, 1).await;
     drop(sink);
     let mut sink = self::start_consumer(&cluster).await;
-    let again = read_records(&mut sink, 3).await;
-    assert_eq!(payloads(&again), ["0", "2", "3"]);
+    let again = read_records(&mut sink, 4).await;
+    assert_eq!(payloads(&again), ["0", "1", "2", "3"]);
     let id = |record: &Record| record.event.id();
-    assert_eq!([id(&again[0]), id(&again[1])], [id(&first[0]), id(&first[2])]);
-    sink.confirm(&again[2].position, 3).await;
+    assert_eq!(Vec::from_iter(again[..3].iter().map(id)), Vec::from_iter(first.iter().map(id)));
+    sink.confirm(&again[3].position, 4).await;
     run(&session, &insert_and_delete("4")).await;
     assert_eq!(sink.take(1).await, ["4"]);
     drop(sink);
@@ -433,7 +434,7 @@ async fn interrupt_catch_up(cluster: &Cluster, session: &Client) {
 }
 
 async fn an_interrupted_catch_up_skips_nothing_that_the_slot_has(version: Version) {
-    let cases = [(COLUMNS, &["2", "3", "4"][..]), (NUMBERED, &["1", "2", "4", "3", "4"])];
+    let cases = [(COLUMNS, &["2", "3", "4"][..]), (NUMBERED, &["1", "2", "3", "4", "3", "4"])];
     for (adopt, expected) in cases {
         let (cluster, session) = adopt_table(version, adopt).await;
         interrupt_catch_up(&cluster, &session).await;

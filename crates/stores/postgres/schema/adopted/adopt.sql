@@ -336,6 +336,7 @@ LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     signature  pg_catalog.text;
     kept       pg_catalog.text := format('%I.%I', {schema_text}, outbox || '_kept');
+    has_view   boolean := ({schema}.find_adopted(outbox)).view IS NOT NULL;
     is_pending boolean;
 BEGIN
     IF NOT EXISTS (SELECT FROM {schema}.adopted a WHERE a.outbox = release_table.outbox) THEN
@@ -355,7 +356,10 @@ BEGIN
         ' ON t.stamp = (SELECT %2$I.%4$I()) WHERE (k.seq <= t.seq_hi AND (k.xid IS NULL'
         ' OR k.seq <= t.floor OR pg_visible_in_snapshot(k.xid, t.snap))) IS NOT TRUE)',
         kept, {schema_text}, outbox || '_tick', outbox || '_passed') INTO is_pending;
-    IF is_pending THEN
+    IF is_pending AND NOT has_view THEN
+        -- The table was dropped, so no relay can read the outbox any more.
+        RAISE WARNING 'the deleted rows of outbox "%" that were not delivered are lost', outbox;
+    ELSIF is_pending THEN
         RAISE EXCEPTION 'outbox "%" has deleted rows that may not be delivered yet', outbox
             USING ERRCODE = 'object_in_use', HINT = format('Let a relay deliver them. To give them'
                 ' up, run DELETE FROM %s.', kept);

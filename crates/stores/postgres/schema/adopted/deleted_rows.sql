@@ -1,5 +1,5 @@
--- What the triggers of all adopted tables share: each/keep.sql calls these functions to save a row
--- that the mapping does not fit, and the rows of a TRUNCATE.
+-- The rarer ways into and out of NAME_kept, which all adopted tables share: rows that the mapping
+-- does not fit, the rows of a TRUNCATE, and rows that no tick includes.
 
 -- Returns the adopted table if NAME_row reads each of its columns by the right name and as the
 -- right kind. Otherwise it returns NULL, and a deleted row is saved whole.
@@ -27,12 +27,12 @@ $body$;
 -- Returns the transaction id, the number and the JSON of a row that the mapping does not fit. If
 -- the row has no JSON form, the relay reports it as a dead letter.
 CREATE OR REPLACE FUNCTION {schema}.describe_unmapped_row(
-    outbox text, deleted anyelement, OUT xid xid8, OUT seq bigint, OUT unmapped json
+    outbox text, deleted anyelement, OUT xid xid8, OUT seq bigint, OUT unmapped text
 ) LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
     EXECUTE (SELECT format('SELECT %s, ($1).%I', coalesce('($1).' || quote_ident(n.xid), 'NULL'),
         n.seq) FROM {schema}.find_number_columns(outbox) AS n) INTO xid, seq USING deleted;
-    unmapped := to_json(deleted);
+    unmapped := to_json(deleted)::text;
 EXCEPTION WHEN OTHERS THEN
     NULL;
 END
@@ -40,10 +40,10 @@ $body$;
 
 -- Turns the JSON of a deleted row into a row of the table as it is now. `blank` is a NULL of the
 -- table's type, and is returned if the values no longer fit, because one row must not stop a read.
-CREATE OR REPLACE FUNCTION {schema}.restore_unmapped_row(blank anyelement, unmapped json)
+CREATE OR REPLACE FUNCTION {schema}.restore_unmapped_row(blank anyelement, unmapped text)
 RETURNS anyelement LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
-    RETURN json_populate_record(blank, unmapped);
+    RETURN json_populate_record(blank, unmapped::json);
 EXCEPTION WHEN OTHERS THEN
     RETURN blank;
 END
@@ -69,10 +69,14 @@ BEGIN
         WHERE t.job = 'truncate' AND (t.part = truncated
             OR NOT t.is_enabled AND t.part IN (SELECT {schema}.list_adopted_parts(truncated)))
     LOOP
-        EXECUTE format('SELECT count(%1$I.%2$I(o.*, o.xmin)) FROM ONLY %3$s AS o'
-            ' WHERE (o.%4$I <= $1 AND NOT %1$I.may_be_newer_version(o.xmin, $2)) IS NOT TRUE',
-            {schema_text}, outbox || '_save', part, ({schema}.find_number_columns(outbox)).seq)
-            USING passed_seq, oldest_xid;
+        -- The role may have rights only on the table, and not on its partitions. The number's
+        -- column is unknown while Postrider's tables are empty.
+        EXECUTE format('SELECT count(%1$I.%2$I(o.*, o.xmin)) FROM %3$s AS o WHERE o.tableoid = $3'
+            ' AND (%4$s <= $1 AND NOT %1$I.may_be_newer_version(o.xmin, $2)) IS NOT TRUE',
+            {schema_text}, outbox || '_save', CASE WHEN has_table_privilege(part, 'SELECT')
+                THEN 'ONLY ' || part ELSE ({schema}.find_adopted(outbox)).source::text END,
+            coalesce('o.' || quote_ident(({schema}.find_number_columns(outbox)).seq), 'NULL'))
+            USING passed_seq, oldest_xid, part::oid;
     END LOOP;
 END
 $body$;
@@ -92,5 +96,29 @@ BEGIN
     ELSIF nullif(current_setting(setting, true), '')::bigint > present THEN
         PERFORM setval(numbers, current_setting(setting)::bigint);
     END IF;
+END
+$body$;
+
+-- Deletes up to `most` kept rows whose number was set by hand above the sequence's value, and
+-- returns how many. No tick ever includes such a row, but the log delivers it. It is deleted once
+-- it is `keep_ms` old, if all consumers read the log and have received it.
+CREATE OR REPLACE FUNCTION {schema}.prune_unticked_rows(outbox text, keep_ms bigint, most integer)
+RETURNS bigint LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    deleted bigint;
+BEGIN
+    IF NOT {schema}.is_log_only(outbox) THEN
+        RETURN 0;
+    END IF;
+    EXECUTE format('DELETE FROM %1$I.%2$I AS k WHERE k.ctid = ANY (ARRAY(SELECT l.ctid'
+        ' FROM %1$I.%2$I AS l WHERE l.seq > $1 ORDER BY l.seq LIMIT $2))'
+        ' AND extract(epoch FROM now() - k.kept_at) * 1000 >= $3 AND NOT EXISTS (SELECT'
+        ' FROM %1$I.checkpoint AS c LEFT JOIN %1$I.wal_base AS b USING (outbox, consumer)'
+        ' WHERE c.outbox = $4 AND (b.system = %1$I.read_system_id()'
+        ' AND pg_visible_in_snapshot(%1$I.widen_xid(k.written), b.snapshot)) IS NOT TRUE)',
+        {schema_text}, outbox || '_kept')
+        USING {schema}.log_numbers(outbox), most, keep_ms, outbox;
+    GET DIAGNOSTICS deleted = ROW_COUNT;
+    RETURN deleted;
 END
 $body$;

@@ -65,43 +65,41 @@ BEGIN
 END
 $body$;
 
--- Returns whether the sequence of the ids was reset while deleted rows were pending, so that
--- id_mark never saw their ids. Either a newer row has the id of such a row, or the sequence is
--- about to return it.
+-- Returns whether a row after the previous tick has the integer id of a kept row, but is another
+-- event. That reveals a reset of the sequence while deleted rows were pending, whose ids id_mark
+-- has never seen.
 CREATE OR REPLACE FUNCTION {schema}.has_reused_kept_ids(outbox text) RETURNS boolean
-LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp SET jit = off AS $body$
 DECLARE
     kept      pg_catalog.text := format('%I.%I', {schema_text}, outbox || '_kept');
     numbering pg_catalog.record;
     head      bigint;
-    is_reused boolean;
-    last_id   bigint;
+    new_seq   bigint;
+    old_seq   bigint;
+    is_other  boolean;
 BEGIN
-    EXECUTE format('SELECT t.seq_hi, (SELECT max(l.id_number) FROM (SELECT k.id_number FROM %s AS k'
-        ' WHERE k.seq > t.seq_hi ORDER BY k.seq LIMIT 100000) AS l) FROM %I.%I AS t'
-        ' WHERE t.own IS DISTINCT FROM pg_current_xact_id_if_assigned()'
-        ' ORDER BY t.stamp DESC LIMIT 1', kept, {schema_text}, outbox || '_tick')
-        INTO head, last_id;
-    IF last_id IS NULL THEN
+    EXECUTE format('SELECT t.seq_hi FROM %I.%I AS t WHERE (SELECT max(k.id_number) FROM %s AS k)'
+        ' IS NOT NULL AND t.own IS DISTINCT FROM pg_current_xact_id_if_assigned()'
+        ' ORDER BY t.stamp DESC LIMIT 1', {schema_text}, outbox || '_tick', kept) INTO head;
+    IF head IS NULL THEN
         RETURN false;
     END IF;
     numbering := {schema}.find_id_numbering(outbox);
-    -- An application may also assign ids itself, and leave the sequence unused.
-    IF last_id - coalesce(pg_sequence_last_value(numbering.sequence), 0) BETWEEN 1 AND 100000
-        AND EXISTS (SELECT FROM {schema}.id_mark AS m, pg_sequence AS s
-            WHERE m.outbox = $1 AND s.seqrelid = numbering.sequence AND s.seqincrement = 1
-                AND (m.used > 0 OR m.sequence_file <> pg_relation_filenode(s.seqrelid)
-                    AND m.sequence_hash = {schema}.hash_sequence(s.seqrelid)))
-    THEN
-        RETURN true;
-    END IF;
-    EXECUTE format('SELECT EXISTS (SELECT FROM ((SELECT o.%1$s, o.%2$s, false FROM %3$s AS o'
-        ' WHERE o.%2$s > $1 ORDER BY 2 LIMIT 100000) UNION ALL (SELECT k.id_number, k.seq, true'
-        ' FROM %4$s AS k WHERE k.seq > $1 ORDER BY 2 LIMIT 100000)) AS r (id, seq, is_kept)'
-        ' WHERE r.id IS NOT NULL GROUP BY r.id'
-        ' HAVING bool_or(r.is_kept) AND min(r.seq) <> max(r.seq))',
-        numbering.id, numbering.seq, numbering.source, kept) INTO is_reused USING head;
-    RETURN is_reused;
+    FOR new_seq, old_seq IN EXECUTE format('SELECT r.seq, t.seq FROM ((SELECT o.%1$s, o.%2$s'
+        ' FROM %3$s AS o WHERE o.%2$s > $1 ORDER BY 2 LIMIT 100000) UNION ALL (SELECT k.id_number,'
+        ' k.seq FROM %4$s AS k WHERE k.seq > $1 ORDER BY 2 LIMIT 100000)) AS r (id, seq),'
+        ' LATERAL (SELECT k.seq FROM %4$s AS k WHERE k.id_number = r.id AND k.seq <> r.seq'
+        ' LIMIT 1) AS t LIMIT 100', numbering.id, numbering.seq, numbering.source, kept) USING head
+    LOOP
+        -- A row that is deleted and inserted again unchanged is the same event.
+        EXECUTE format('SELECT count(DISTINCT (e.created_at, e.key, e.topic, e.type, e.payload))'
+            ' > 1 FROM %I.%I AS e WHERE e.seq IN ($1, $2)', {schema_text}, outbox)
+            INTO is_other USING new_seq, old_seq;
+        IF is_other THEN
+            RETURN true;
+        END IF;
+    END LOOP;
+    RETURN false;
 END
 $body$;
 

@@ -231,7 +231,9 @@ BEGIN
     EXECUTE format('SELECT max(r.seq), bool_or(NOT r.is_kept'
         ' AND NOT %I.is_newer_version(r.xmin, $1)) FROM %s AS r', {schema_text},
         {schema}.find_outbox_rows(outbox)) INTO highest_seq, has_old_rows USING tick_xid;
-    has_kept_rows := EXISTS (SELECT FROM {schema}.list_unread_rows(outbox) AS u WHERE u.is_kept);
+    -- Only this repair ends the error of NAME_check_kept, also if every kept row is delivered.
+    has_kept_rows := EXISTS (SELECT FROM {schema}.list_unread_rows(outbox) AS u WHERE u.is_kept)
+        OR ({schema}.find_problem(outbox) ~ 'numbers of deleted ones') IS TRUE;
     is_used := pg_sequence_last_value(numbering.sequence) IS NOT NULL;
     IF is_used AND is_tick_local AND has_old_rows AND NOT has_kept_rows THEN
         RETURN NULL;

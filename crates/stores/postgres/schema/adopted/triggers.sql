@@ -70,6 +70,26 @@ BEGIN
 END
 $body$;
 
+-- Lets the owner of a partitioned table use the triggers' function. The server copies the row
+-- trigger to each new partition, which would otherwise fail.
+CREATE OR REPLACE FUNCTION {schema}.grant_keep_function(outbox text) RETURNS void
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    keeper pg_catalog.regprocedure :=
+        to_regprocedure(format('%I.%I()', {schema_text}, outbox || '_keep'));
+    owner  pg_catalog.regrole;
+BEGIN
+    FOR owner IN SELECT DISTINCT c.relowner
+        FROM {schema}.list_adopted_parts(({schema}.find_adopted(outbox)).source) AS p (part)
+        JOIN pg_class AS c ON c.oid = p.part AND c.relkind = 'p'
+        JOIN pg_proc AS f ON f.oid = keeper AND pg_has_role(f.proowner, 'USAGE')
+        WHERE NOT EXISTS (SELECT FROM aclexplode(f.proacl) AS g WHERE g.grantee = c.relowner)
+    LOOP
+        EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO %s', keeper, owner);
+    END LOOP;
+END
+$body$;
+
 -- Creates or enables the triggers that keep the deleted rows of an adopted table until they are
 -- delivered. `adopt_table` and `postrider init` call it. If a trigger is missing, writers of the
 -- table wait until the transaction ends. Call it as a role that owns the outbox and the table.
@@ -81,49 +101,60 @@ LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp SET lock_timeout
 DECLARE
     source pg_catalog.regclass := ({schema}.find_adopted(outbox)).source;
     keeper pg_catalog.text := format('%I.%I()', {schema_text}, outbox || '_keep');
+    parts  pg_catalog.text;
     needed pg_catalog.record;
 BEGIN
     IF NOT EXISTS (SELECT FROM {schema}.adopted AS a WHERE a.outbox = $1) THEN
         RAISE EXCEPTION 'no table was adopted as outbox "%"', left(outbox, 64)
             USING ERRCODE = 'undefined_object';
     END IF;
-    -- ALWAYS makes a trigger fire also with session_replication_role = replica.
-    FOR needed IN SELECT t.*, c.relkind, c.relispartition, c.relowner::regrole AS owner
+    PERFORM {schema}.grant_keep_function(outbox);
+    SELECT string_agg(DISTINCT 'ONLY ' || t.part, ', ') INTO parts
+    FROM {schema}.list_keep_triggers(outbox) AS t WHERE t.state IS DISTINCT FROM 'A';
+    IF parts IS NULL OR NOT {schema}.reads_kept_rows(outbox) THEN
+        RETURN;
+    END IF;
+    -- Autovacuum gives way only after deadlock_timeout. No writer waits behind this lock.
+    PERFORM set_config('lock_timeout', (s.setting::integer + 500)::text, true)
+        FROM pg_settings AS s WHERE s.name = 'deadlock_timeout';
+    EXECUTE format('LOCK TABLE %s IN SHARE UPDATE EXCLUSIVE MODE', parts);
+    PERFORM set_config('lock_timeout', '500ms', true);
+    FOR needed IN SELECT t.*, c.relispartition
         FROM {schema}.list_keep_triggers(outbox) WITH ORDINALITY AS t
         JOIN pg_class AS c ON c.oid = t.part
-        WHERE t.state IS DISTINCT FROM 'A' AND {schema}.reads_kept_rows(outbox)
-        ORDER BY t.ordinality
+        WHERE t.state IS DISTINCT FROM 'A' ORDER BY t.ordinality
     LOOP
-        -- The server copies a row trigger to the partitions, also to later ones. Whoever creates a
-        -- partition then needs the right to use the function.
+        -- The server copies a row trigger to the partitions.
         IF needed.state IS NULL
             AND NOT (needed.job = 'delete' AND needed.relispartition AND needed.part <> source)
         THEN
             EXECUTE format('CREATE OR REPLACE TRIGGER %I %s EXECUTE FUNCTION %s', needed.name,
                 needed.clause, keeper);
-            IF needed.relkind = 'p' THEN
-                EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO %s', keeper, needed.owner);
-            END IF;
         END IF;
+        -- ALWAYS makes a trigger fire also with session_replication_role = replica.
         EXECUTE format('ALTER TABLE %s ENABLE ALWAYS TRIGGER %I', needed.part, needed.name);
     END LOOP;
 EXCEPTION WHEN lock_not_available THEN
-    RAISE EXCEPTION 'cannot add the triggers of outbox "%", because an open transaction has written'
-        ' to %; try again when it has ended', outbox, source USING ERRCODE = 'lock_not_available';
+    RAISE EXCEPTION 'cannot add the triggers of outbox "%", because an open transaction or a vacuum'
+        ' uses %; try again when it has ended', outbox, source USING ERRCODE = 'lock_not_available';
 END
 $body$;
 
--- Adds the triggers of new partitions, so that a tool that creates partitions needs no further
--- step. It waits for no lock, and leaves alone a table whose own triggers someone has changed.
-CREATE OR REPLACE FUNCTION {schema}.add_partition_triggers(outbox text) RETURNS void
+-- Follows ordinary work on an adopted table: a new partition, a new owner, and ENABLE TRIGGER ALL,
+-- which takes ALWAYS from a trigger. It waits for no lock, and leaves alone a table whose triggers
+-- someone has dropped or disabled.
+CREATE OR REPLACE FUNCTION {schema}.complete_keep_triggers(outbox text) RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     source pg_catalog.regclass := ({schema}.find_adopted(outbox)).source;
     parts  pg_catalog.text;
 BEGIN
+    PERFORM {schema}.grant_keep_function(outbox);
     SELECT string_agg(DISTINCT 'ONLY ' || t.part, ', ') INTO parts
-    FROM {schema}.list_keep_triggers(outbox) AS t WHERE t.state IS DISTINCT FROM 'A'
-    HAVING bool_and(t.state IS NULL AND t.part <> source);
+    FROM {schema}.list_keep_triggers(outbox) AS t JOIN pg_class AS c ON c.oid = t.part
+    WHERE t.state IS DISTINCT FROM 'A'
+    HAVING bool_and(pg_has_role(c.relowner, 'USAGE')
+        AND (t.is_enabled OR t.state IS NULL AND t.part <> source));
     IF parts IS NOT NULL THEN
         EXECUTE format('LOCK TABLE %s IN SHARE ROW EXCLUSIVE MODE NOWAIT', parts);
         PERFORM {schema}.keep_deleted_rows(outbox);

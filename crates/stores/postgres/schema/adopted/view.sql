@@ -58,8 +58,39 @@ BEGIN
 END
 $body$;
 
--- Returns the query of an outbox's view. A row can be in both tables, as after a reload of the
--- table or a move to another partition, and can be kept twice. The view shows it once.
+-- Returns the condition under which the view shows the row `u` with the event `r`, whose UUID is
+-- `id`. A row can be in both tables, as after a reload of the table or a move to another partition,
+-- and can be kept twice. The view shows it once. OFFSET 0 keeps each search an index lookup.
+CREATE OR REPLACE FUNCTION {schema}.format_single_row(a {schema}.adopted, id text) RETURNS text
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    adoption ALIAS FOR $1;
+    source   pg_catalog.regclass := ({schema}.find_adopted(adoption.outbox)).source;
+    twin     pg_catalog.text := format('EXISTS (SELECT FROM %I.%I AS t WHERE t.seq = u.seq',
+        {schema_text}, adoption.outbox || '_kept');
+    same_id  pg_catalog.text := format('(t.id_number IS NOT NULL OR t.unmapped IS NOT NULL'
+        ' OR t.id IS NOT DISTINCT FROM %s)', id);
+BEGIN
+    IF (SELECT c.relkind = 'p' FROM pg_class AS c WHERE c.oid = source) THEN
+        -- The UPDATE that moves a row may also change its event, so the last version counts.
+        RETURN format('(NOT u.is_kept OR NOT %s AND t.ctid > u.ctid AND %s OFFSET 0)'
+            ' AND NOT EXISTS (SELECT FROM %s AS o, %I.%I(o.*) AS t WHERE t.seq = u.seq'
+            ' AND t.id IS NOT DISTINCT FROM %s OFFSET 0))', twin, same_id, source, {schema_text},
+            adoption.outbox || '_row', id);
+    END IF;
+    twin := twin || ' AND (NOT u.is_kept OR t.ctid < u.ctid)';
+    IF adoption.columns THEN
+        RETURN format('NOT %s AND t.xid = u.xid OFFSET 0)', twin);
+    END IF;
+    -- Without a transaction id, only the content tells a copy from a number that was used twice.
+    -- CASE avoids reading the payload of a row that has its number alone.
+    RETURN format('CASE WHEN %1$s OFFSET 0) THEN NOT %1$s AND %2$s AND (t.created_at, t.key,'
+        ' t.payload) IS NOT DISTINCT FROM (r.created_at, r.key, r.payload) OFFSET 0) ELSE true END',
+        twin, same_id);
+END
+$body$;
+
+-- Returns the query of an outbox's view.
 CREATE OR REPLACE FUNCTION {schema}.format_adopted_view(a {schema}.adopted) RETURNS text
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
@@ -67,51 +98,40 @@ DECLARE
     relations pg_catalog.record := {schema}.find_adopted(adoption.outbox);
     kept      pg_catalog.text := format('%I.%I', {schema_text}, adoption.outbox || '_kept');
     to_event  pg_catalog.text := format('%I.%I', {schema_text}, adoption.outbox || '_row');
-    -- Finds a kept row `t` that is the same row as `r`. OFFSET 0 keeps each search an index lookup.
-    twin      pg_catalog.text := format('EXISTS (SELECT FROM %s AS t WHERE t.seq = u.seq'
-        ' AND (NOT u.is_kept OR t.ctid < u.ctid)', kept);
-    is_first  pg_catalog.text := CASE WHEN adoption.columns
-        THEN format('NOT %s AND t.xid = u.xid OFFSET 0)', twin)
-        -- Without a transaction id, only the content tells a copy from a number that was used
-        -- twice. CASE avoids reading the payload of a row that has its number alone.
-        ELSE format('CASE WHEN %1$s OFFSET 0) THEN NOT %1$s AND (t.created_at, t.key, t.payload)'
-            ' IS NOT DISTINCT FROM (r.created_at, r.key, r.payload)'
-            ' AND (t.id_number IS NOT NULL OR t.id IS NOT DISTINCT FROM r.id) OFFSET 0)'
-            ' ELSE true END', twin) END;
-    -- A search by ctid would visit every partition for each row. So the rows of a table that has
-    -- partitions come whole, although the server then fetches all their large values.
-    has_parts boolean := (SELECT c.relkind = 'p' FROM pg_class AS c WHERE c.oid = relations.source);
-    all_rows  pg_catalog.text := CASE WHEN has_parts
-        THEN format('(SELECT %1$I.%2$I(o.*) AS xid, %1$I.%3$I(o.*) AS seq, false AS is_kept, o.ctid,'
-            ' o AS whole FROM %4$s AS o UNION ALL SELECT k.xid, k.seq, true, k.ctid, NULL'
-            ' FROM %5$s AS k)', {schema_text}, adoption.outbox || '_row_xid',
-            adoption.outbox || '_row_seq', relations.source, kept)
-        ELSE format('%I.%I', {schema_text}, adoption.outbox || '_rows') END;
-    -- Each finds the event `r` for the row `u`: in the table, among the kept events, or by mapping
-    -- a kept row now.
-    searches  pg_catalog.text[] := ARRAY[
-        format(CASE WHEN has_parts THEN 'r.* FROM %2$s(u.whole) AS r WHERE NOT u.is_kept'
-            ELSE 'r.* FROM %s AS o, %s(o.*) AS r WHERE NOT u.is_kept AND o.tableoid = u.tableoid'
-                ' AND o.ctid = u.ctid' END, relations.source, to_event),
-        format('r.created_at, coalesce(%I.%I(r.id_number), r.id) AS id, r.key, r.topic, r.type,'
-            ' r.content_type, r.headers, r.payload FROM %s AS r WHERE u.is_kept'
-            ' AND r.ctid = u.ctid AND r.unmapped IS NULL', {schema_text},
-            adoption.outbox || '_uuid', kept),
-        format('r.* FROM %s AS k, %s(%I.restore_unmapped_row(NULL::%s, k.unmapped)) AS r'
-            ' WHERE u.is_kept AND k.ctid = u.ctid AND k.unmapped IS NOT NULL', kept, to_event,
-            {schema_text}, relations.source)];
+    kept_id   pg_catalog.text := format('coalesce(%I.%I(r.id_number), r.id)', {schema_text},
+        adoption.outbox || '_uuid');
+    all_rows  pg_catalog.text := format('%I.%I', {schema_text}, adoption.outbox || '_rows');
+    in_table  pg_catalog.text := format('%s AS o, %s(o.*) AS r WHERE NOT u.is_kept'
+        ' AND o.tableoid = u.tableoid AND o.ctid = u.ctid', relations.source, to_event);
 BEGIN
-    -- In a union of the three searches, the server would also compute the columns that a query does
-    -- not use, such as a large payload.
+    IF (SELECT c.relkind = 'p' FROM pg_class AS c WHERE c.oid = relations.source) THEN
+        -- A search by ctid would visit every partition for each row. So the rows come whole,
+        -- although the server then fetches all their large values.
+        all_rows := format('(SELECT %1$I.%2$I(o.*) AS xid, %1$I.%3$I(o.*) AS seq,'
+            ' false AS is_kept, o.ctid, o AS whole FROM %4$s AS o'
+            ' UNION ALL SELECT k.xid, k.seq, true, k.ctid, NULL FROM %5$s AS k)', {schema_text},
+            adoption.outbox || '_row_xid', adoption.outbox || '_row_seq', relations.source, kept);
+        in_table := to_event || '(u.whole) AS r WHERE NOT u.is_kept';
+    END IF;
+    -- One of three searches finds the event `r` for the row `u`: in the table, among the kept
+    -- events, or by mapping a kept row now. In a union of them, the server would also compute the
+    -- columns that a query does not use, such as a large payload.
     RETURN format('SELECT u.xid, u.seq, %s FROM %s AS u %s'
         ' WHERE coalesce(e1.is_found, e2.is_found, e3.is_found)',
         (SELECT string_agg(format('coalesce(e1.%1$I, e2.%1$I, e3.%1$I)%2$s AS %1$I', c.attname,
                 ' COLLATE ' || nullif(c.attcollation, 0)::regcollation), ', ' ORDER BY c.attnum)
             FROM pg_attribute AS c WHERE c.attrelid = relations.view AND c.attnum > 2),
         all_rows,
-        (SELECT string_agg(format('LEFT JOIN LATERAL (SELECT true AS is_found, %s AND %s OFFSET 0)'
-                ' AS e%s ON true', s.search, is_first, s.n), ' ' ORDER BY s.n)
-            FROM unnest(searches) WITH ORDINALITY AS s (search, n)));
+        (SELECT string_agg(format('LEFT JOIN LATERAL (SELECT true AS is_found, %s AS id,'
+                ' r.created_at, r.key, r.topic, r.type, r.content_type, r.headers, r.payload'
+                ' FROM %s AND %s OFFSET 0) AS e%s ON true', s.id, s.search,
+                {schema}.format_single_row(adoption, s.id), s.n), ' ' ORDER BY s.n)
+            FROM (VALUES (1, 'r.id', in_table),
+                (2, kept_id,
+                    kept || ' AS r WHERE u.is_kept AND r.ctid = u.ctid AND r.unmapped IS NULL'),
+                (3, 'r.id', format('%s AS k, %s(%I.restore_unmapped_row(NULL::%s, k.unmapped)) AS r'
+                    ' WHERE u.is_kept AND k.ctid = u.ctid AND k.unmapped IS NOT NULL', kept,
+                    to_event, {schema_text}, relations.source))) AS s (n, id, search)));
 END
 $body$;
 
@@ -142,8 +162,9 @@ BEGIN
     is_ours := (SELECT pg_has_role(c.relowner, 'USAGE') FROM pg_class AS c
         WHERE c.oid = relations.view);
     IF is_ours THEN
-        is_ours := {schema}.extract_row_function(outbox) OR {schema}.has_view_dependency(relations.view,
-            'pg_proc', to_regprocedure(format('%I.%I(anyelement)', {schema_text}, generated[1])));
+        is_ours := {schema}.extract_row_function(outbox)
+            OR {schema}.has_view_dependency(relations.view, 'pg_proc',
+                to_regprocedure(format('%I.%I(anyelement)', {schema_text}, generated[1])));
     END IF;
     PERFORM {schema}.write_number_functions(outbox);
     IF relations.source IS NOT NULL THEN

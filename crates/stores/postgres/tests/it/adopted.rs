@@ -39,7 +39,7 @@ impl Mode {
         match self {
             Self::Columns => "SELECT postrider.adopt_table('app.outboxevent', add_columns => true)",
             Self::Ripe => {
-                "SELECT postrider.adopt_table('app.outboxevent', '{\"number\": \"number\"}', add_columns => false)"
+                "SELECT postrider.adopt_table('app.outboxevent', '{\"number\": \"number\"}', false)"
             }
         }
     }

@@ -188,9 +188,10 @@ async fn an_upgrade_frees_the_columns_and_changes_no_event(version: Version) {
     // After these changes, the mapping alone would choose other columns than the view has.
     let before = format!(
         r#"{TABLE}; ALTER TABLE box ADD at timestamptz DEFAULT now(); {INSERT};
-        SELECT postrider.adopt_table('box', '{{"key": "at", "topic": {{"value": "a\\b''c"}}}}', add_columns => false);
+        SELECT postrider.adopt_table('box', '{{"key": "at", "topic": {{"value": "a\\b''c"}}}}',
+            add_columns => false);
         ALTER TABLE box RENAME payload TO body; ALTER TABLE box ADD headers json DEFAULT '{{}}';
-        SELECT postrider.adopt_table('box', '{{"payload": "body"}}', outbox => 'plain', add_columns => false)"#
+        SELECT postrider.adopt_table('box', '{{"payload": "body"}}', false, outbox => 'plain')"#
     );
     run(&client, &before).await;
     let rows = "SELECT b::text FROM postrider.box AS b";
@@ -219,9 +220,7 @@ async fn a_local_time_is_reported_until_its_zone_is_named(version: Version) {
     assert!(query_value::<bool>(&client, is_right).await);
     assert!(!query_value::<String>(&client, WARNINGS).await.contains("time zone"));
     for zone in [r#""+02:00""#, r#""Mars""#, "2"] {
-        let adopt = format!(
-            r#"SELECT postrider.adopt_table('box', '{{"time_zone": {zone}}}', add_columns => false)"#
-        );
+        let adopt = format!(r#"SELECT postrider.adopt_table('box', '{{"time_zone": {zone}}}')"#);
         assert_eq!(expect_error(&client, &adopt).await.0, "22023", "{zone}");
     }
 }

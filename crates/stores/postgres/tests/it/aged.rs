@@ -14,7 +14,7 @@ async fn frozen_rows_never_count_as_new() {
         INSERT INTO box VALUES (DEFAULT, 'k', 't', 'T', '')");
     drop(PostgresStore::open(config.clone()).await.expect("installed"));
     run("GRANT INSERT ON postrider.inbox TO app;
-        SELECT postrider.adopt_table('box', '{\"id\": \"key\", \"number\": \"id\"}', add_columns => false)");
+        SELECT postrider.adopt_table('box', '{\"id\": \"key\", \"number\": \"id\"}', false)");
     let old_xid = run("SELECT xmin FROM box");
     server.age_to(2_200_000_000).expect("aged");
 

@@ -195,6 +195,7 @@ async fn partitions_deliver_each_row_once(version: Version) {
             ALTER TABLE box RENAME type TO kind; 3; DELETE FROM box; ALTER TABLE box DROP extra; 4",
             "1 2 3 4",
         ),
+        ("0; UPDATE box SET note = 3 - note, payload = '5'; UPDATE box SET payload = '6'", "6"),
         ("UPDATE box SET note = 1; 4; UPDATE box SET note = 2; DELETE FROM box", "4"),
         // A detached partition keeps a trigger, but its later rows are no events.
         (
@@ -262,8 +263,8 @@ async fn a_kept_row_is_the_same_event_whatever_the_settings_of_the_session() {
         let in_place = table.read_records().await;
         table
             .run(
-                "SET timezone = 'Asia/Tokyo'; SET datestyle = 'German'; DELETE FROM box WHERE id = 1;
-                ALTER TABLE box RENAME type TO kind; DELETE FROM box",
+                "SET timezone = 'Asia/Tokyo'; SET datestyle = 'German';
+                DELETE FROM box WHERE id = 1; ALTER TABLE box RENAME type TO kind; DELETE FROM box",
             )
             .await;
         let unmapped = "SELECT count(unmapped) FROM postrider.box_kept";

@@ -9,13 +9,17 @@ use postrider_store_postgres::tables::Removal;
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 
 use crate::by_sql::{collect_notices, expect_error};
-use crate::copies::{init, open, run_cleanly};
+use crate::copies::{dump, init, open, run_cleanly};
 use crate::deleted_rows::Adopted;
 use crate::roles::{Role, grant};
-use crate::support::{create_database, open_session, query_value};
+use crate::support::{create_database, open_session, query_value, wait_until_true};
 
 const TABLE: &str = "CREATE TABLE box (id bigserial PRIMARY KEY, key text DEFAULT 'k',
     topic text DEFAULT 't', type text DEFAULT 'T', payload text)";
+/// The consumer `c` has received from the log all that is committed.
+const PASS_IN_LOG: &str = "INSERT INTO postrider.wal_base
+    (outbox, consumer, snapshot, lsn, seq, floor, system, timeline, publication)
+    VALUES ('box', 'c', pg_current_snapshot(), '0/0', 0, 0, postrider.read_system_id(), 1, '')";
 const TRIGGERS: &str = "SELECT count(*) FROM pg_trigger WHERE tgname ~ '^postrider'";
 
 async fn prune(store: &PostgresStore, keep: Duration) -> u64 {
@@ -98,6 +102,63 @@ async fn init_gives_up_on_a_busy_table_and_holds_up_no_writer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn init_outwaits_a_vacuum_without_holding_up_a_writer() {
+    let table = Adopted::create(Version::V15, true).await;
+    table
+        .run(
+            "ALTER TABLE box DISABLE TRIGGER USER;
+            BEGIN; LOCK TABLE box IN SHARE UPDATE EXCLUSIVE MODE",
+        )
+        .await;
+    let (url, writer) = (table.database.url(), open_session(&table.database.url()).await);
+    let vacuum = async {
+        let is_waiting = "SELECT count(*) > 0 FROM pg_locks
+            WHERE relation = 'box'::regclass AND NOT granted";
+        wait_until_true(&writer, is_waiting).await;
+        let write = "SET lock_timeout = 100; INSERT INTO box DEFAULT VALUES";
+        writer.batch_execute(write).await.expect("no wait");
+        table.run("SELECT pg_sleep(0.5); COMMIT").await;
+    };
+    let longer = format!("ALTER DATABASE {} SET deadlock_timeout = '20s'", table.database.name());
+    writer.batch_execute(&longer).await.expect("set");
+    tokio::join!(init(&url, "box"), vacuum);
+    assert_eq!(table.list_problems().await, "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_kept_row_above_the_sequence_goes_once_the_log_has_delivered_it() {
+    let table = Adopted::create(Version::V15, false).await;
+    let insert = "INSERT INTO box (id) VALUES (1 << 30); DELETE FROM box";
+    table
+        .run(&format!(
+            "INSERT INTO postrider.checkpoint (outbox, consumer, partition)
+                VALUES ('box', 'c', 'wal'); {insert}"
+        ))
+        .await;
+    prune(&table.store, Duration::ZERO).await;
+    assert_eq!(table.count_kept().await, 1);
+    table.run(&format!("{PASS_IN_LOG}; {insert}")).await;
+    prune(&table.store, Duration::from_secs(3_600)).await;
+    assert_eq!(table.count_kept().await, 2);
+    prune(&table.store, Duration::ZERO).await;
+    assert_eq!(table.count_kept().await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dropped_table_is_released_and_a_copy_without_data_keeps_rows() {
+    let table = Adopted::create(Version::V15, true).await;
+    let copy = create_database(Version::V15).await;
+    run_cleanly(&copy.url(), &dump(&table.database.url(), &["--schema-only"]));
+    let truncate = "INSERT INTO box DEFAULT VALUES; TRUNCATE box";
+    assert_eq!(collect_notices(&copy.url(), truncate).await, [""; 0]);
+    assert_eq!(copy.psql("SELECT count(*) FROM postrider.box_kept").expect("counted"), "1");
+
+    table.run("1; DELETE FROM box; DROP TABLE box CASCADE").await;
+    let release = "SELECT postrider.release_table('box')";
+    assert!(collect_notices(&table.database.url(), release).await.concat().contains("are lost"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_new_partition_gets_its_trigger_from_the_relay() {
     let mut table = Adopted::create_partitioned(Version::V15).await;
     table.run("CREATE TABLE box_2 PARTITION OF box FOR VALUES IN (2)").await;
@@ -106,6 +167,10 @@ async fn a_new_partition_gets_its_trigger_from_the_relay() {
     assert_eq!(table.list_problems().await, "");
     table.run("INSERT INTO box (payload, note) VALUES ('1', 2); TRUNCATE box_2").await;
     assert_eq!(table.read().await, "1");
+    table.run("ALTER TABLE box DISABLE TRIGGER ALL; ALTER TABLE box ENABLE TRIGGER ALL").await;
+    prune(&table.store, Duration::from_secs(3_600)).await;
+    table.run("2; SET session_replication_role = replica; DELETE FROM box; RESET ALL").await;
+    assert_eq!(table.read().await, "2");
     // Someone's decision to disable a trigger is reported, and not undone.
     table.run("ALTER TABLE box_2 DISABLE TRIGGER USER").await;
     prune(&table.store, Duration::from_secs(3_600)).await;
@@ -171,8 +236,9 @@ async fn a_role_that_does_not_own_the_table_is_told_who_must_add_the_triggers() 
     let [owner, app, relay] = ["owner", "app", "relay"].map(|it| Role::new(&database, it));
     let sql = format!(
         "GRANT CREATE ON DATABASE {} TO {owner}; GRANT CREATE ON SCHEMA public TO {app};
-        SET ROLE {app}; CREATE TABLE box (id bigserial, key text DEFAULT 'k', topic text DEFAULT 't',
-            type text DEFAULT 'T', payload text DEFAULT '1') PARTITION BY RANGE (id);
+        SET ROLE {app}; CREATE TABLE box (id bigserial, key text DEFAULT 'k',
+            topic text DEFAULT 't', type text DEFAULT 'T', payload text DEFAULT '1')
+            PARTITION BY RANGE (id);
         GRANT SELECT ON box, box_id_seq TO {owner}",
         database.name(),
         owner = owner.name,
@@ -193,12 +259,22 @@ async fn a_role_that_does_not_own_the_table_is_told_who_must_add_the_triggers() 
     assert_eq!(store.warnings().await.expect("checked"), [""; 0]);
 
     let writes = "CREATE TABLE box_1 PARTITION OF box DEFAULT; INSERT INTO box DEFAULT VALUES;
-        DELETE FROM box";
+        DELETE FROM box; INSERT INTO box DEFAULT VALUES; TRUNCATE box";
     app.connect().await.batch_execute(writes).await.expect("the application needs no grant");
     let session = relay.connect().await;
     session.batch_execute("SELECT postrider.tick('box', 0)").await.expect("a tick");
     let read = "SELECT count(id) FROM postrider.box_read(0, 0, 10, 10000)";
-    assert_eq!(query_value::<i64>(&session, read).await, 1);
+    assert_eq!(query_value::<i64>(&session, read).await, 2);
+
+    let next = Role::new(&database, "next");
+    let give = format!(
+        "REASSIGN OWNED BY {0} TO {1}; GRANT CREATE ON SCHEMA public TO {1}",
+        app.name, next.name
+    );
+    database.psql(&give).expect("given");
+    init(&owner.url(), "box").await;
+    let add = "CREATE TABLE box_2 PARTITION OF box FOR VALUES FROM (100) TO (200)";
+    next.connect().await.batch_execute(add).await.expect("the new owner needs no grant");
 }
 
 #[tokio::test(flavor = "multi_thread")]

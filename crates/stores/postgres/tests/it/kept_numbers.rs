@@ -80,10 +80,10 @@ async fn a_sequence_that_is_set_to_the_last_remaining_id_repeats_no_uuid() {
     table.run("1; 2").await;
     let mut all = table.read_records().await;
     table.run("3; DELETE FROM box WHERE id = 3; SELECT setval('box_id_seq', 2)").await;
-    table.read_entries().await.expect_err("the next id was used");
-    repair(&mut table).await;
     all.extend(table.read_records().await);
     table.run("4").await;
+    table.read_entries().await.expect_err("the id was used");
+    repair(&mut table).await;
     all.extend(table.read_records().await);
     assert_eq!(format_payloads(&all), "1 2 3 4");
     assert_distinct_ids(&all);
@@ -92,11 +92,35 @@ async fn a_sequence_that_is_set_to_the_last_remaining_id_repeats_no_uuid() {
 #[tokio::test(flavor = "multi_thread")]
 async fn ids_that_the_application_assigns_itself_raise_no_alarm() {
     let mut table = Adopted::create(Version::V15, true).await;
-    for id in 1..4 {
+    table.run("0; DELETE FROM box").await;
+    assert_eq!(table.read().await, "0");
+    for id in [2, 3, 1_000] {
         table.run(&format!("INSERT INTO box (id) VALUES ({id}); DELETE FROM box")).await;
         assert_eq!(table.list_problems().await, "");
         assert_eq!(table.read().await, "0");
     }
+    table
+        .run(
+            "INSERT INTO box (id) VALUES (7);
+            WITH d AS (DELETE FROM box RETURNING id) INSERT INTO box (id) SELECT id FROM d",
+        )
+        .await;
+    assert_eq!(table.read().await, "0 0");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn init_delivers_a_row_that_took_the_number_of_a_delivered_one() {
+    let mut table = Adopted::create(Version::V15, false).await;
+    table.run("1; 2; 3").await;
+    let mut all = table.read_records().await;
+    table
+        .run("DELETE FROM box WHERE id = 2; INSERT INTO box (id, payload) VALUES (2, '4'); 5")
+        .await;
+    table.read_entries().await.expect_err("the number was used");
+    repair(&mut table).await;
+    all.extend(table.read_records().await);
+    assert_eq!(format_payloads(&all), "1 2 3 4 5");
+    assert_distinct_ids(&all);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -93,7 +93,8 @@ async fn forced_row_security_stops_the_functions_of_the_owner(version: Version) 
     let setup = "SELECT postrider.append('k', 't', 'T', ''); CREATE SCHEMA app;
         CREATE TABLE app.box (id serial, key text, topic text, type text, payload text);
         INSERT INTO postrider.checkpoint VALUES ('outbox', 'reader of the log', 'wal');
-        SELECT postrider.adopt_table('app.box', add_columns => false), setval('postrider.outbox_segment', 1)";
+        SELECT postrider.adopt_table('app.box', add_columns => false),
+            setval('postrider.outbox_segment', 1)";
     owner.batch_execute(setup).await.expect("set up");
     for (table, call) in [
         ("outbox", "tick('outbox', 0)"),

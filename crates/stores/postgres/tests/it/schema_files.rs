@@ -58,7 +58,8 @@ async fn plpgsql_check_finds_only_a_planted_mistake() {
     let prepare = "CREATE EXTENSION plpgsql_check;
         CREATE TABLE numbered (id bigserial, key text, topic text, type text, payload text);
         CREATE TABLE stamped (LIKE numbered);
-        SELECT postrider.adopt_table('numbered', add_columns => false), postrider.adopt_table('stamped', '{}', true);
+        SELECT postrider.adopt_table('numbered', add_columns => false),
+            postrider.adopt_table('stamped', '{}', true);
         CREATE FUNCTION postrider.planted() RETURNS void LANGUAGE plpgsql
             AS 'BEGIN PERFORM typo FROM postrider.feed; END'";
     fixture.database.psql(prepare).expect("prepare");

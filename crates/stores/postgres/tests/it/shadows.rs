@@ -103,7 +103,8 @@ async fn a_routine_compiled_by_its_caller_uses_no_shadow(version: Version) {
     let fixture = Fixture::new(version, 1).await;
     let adopt = "CREATE TABLE t (id bigserial, key text, topic text, type text, payload text);
         CREATE TABLE u (id bigserial, key text, topic text, type text, payload text);
-        SELECT postrider.adopt_table('t', add_columns => false), postrider.adopt_table('u', add_columns => true)";
+        SELECT postrider.adopt_table('t', add_columns => false),
+            postrider.adopt_table('u', add_columns => true)";
     fixture.database.psql(adopt).expect("adopt");
     let client = fixture.connect().await;
     client.batch_execute(include_str!("sql/shell_types.sql")).await.expect("create the shadows");
@@ -134,7 +135,7 @@ async fn every_routine_pins_its_path() {
     // Those must be inlined, so they name the schema of each function instead.
     let shadow = r#"CREATE FUNCTION json_build_object(text, text) RETURNS json RETURN '{}'::json;
         CREATE FUNCTION payload(record) RETURNS text LANGUAGE plpgsql AS 'BEGIN RETURN $1; END';
-        SELECT postrider.adopt_table('t', '{"headers": {"columns": {"a": {"value": "b"}}}}', add_columns => false);
+        SELECT postrider.adopt_table('t', '{"headers": {"columns": {"a": {"value": "b"}}}}');
         INSERT INTO t DEFAULT VALUES"#;
     client.batch_execute(shadow).await.expect("shadow");
     let headers: String = query_value(&client, "SELECT headers FROM postrider.t").await;

@@ -262,7 +262,8 @@ async fn an_upgrade_reports_an_untrusted_owner_and_stops_only_deletes(version: V
         CREATE TABLE app.gone (id serial, key text, topic text, type text, payload text);
         INSERT INTO app.own DEFAULT VALUES;
         SELECT postrider.adopt_table('app.own', '{\"delete\": true}', true);
-        SELECT postrider.adopt_table('app.gone', add_columns => false); DROP TABLE app.gone CASCADE";
+        SELECT postrider.adopt_table('app.gone', add_columns => false);
+        DROP TABLE app.gone CASCADE";
     run(&fixture.keeper, own).await;
     let attack = format!(
         "ALTER TABLE app.box OWNER TO mallory; {INSERT}; {ADOPT}; {FEED}; {FORGET};

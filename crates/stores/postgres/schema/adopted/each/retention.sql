@@ -37,7 +37,8 @@ BEGIN
         THEN
             segments := '{0}';
         END IF;
-        PERFORM {schema}.add_partition_triggers({outbox_text});
+        more := {schema}.prune_unticked_rows({outbox_text}, keep_ms, most) = most OR more;
+        PERFORM {schema}.complete_keep_triggers({outbox_text});
     ELSE
         SELECT * INTO STRICT horizon FROM {schema}.{outbox_tick} AS t ORDER BY t.stamp LIMIT 1;
     END IF;
