@@ -87,13 +87,11 @@ fn debeziums_table_is_read_and_what_is_deleted_at_once_is_delivered() {
         assert_eq!((&first["key"], &first["topic"]), (&"42".into(), &"order".into()));
         assert_eq!(first["data"].to_string(), "{\"order\":42}");
         let advice = read_status(&home)["advice"].to_string();
-        assert!(advice.contains("deleted by then are lost"), "{advice}");
+        assert!(advice.contains("deletes no rows from it"), "{advice}");
         assert!(!advice.contains("lock the key first"), "that is the feed's: {advice}");
         stop(relay);
-        // What the slot took along is read from the table, which has it still.
-        let kept = "insert into app.outboxevent (aggregatetype, aggregateid, type, payload)
-            values ('order', '42', 'Third', '{}')";
-        database.psql(kept).expect("written");
+        // What the slot took along is read from the table's kept rows.
+        insert_and_delete(&database, "Third");
         let drop = "select 1 / count(pg_drop_replication_slot(slot_name)) from pg_replication_slots
             where database = current_database() and not temporary";
         eventually("the slot is dropped", || database.psql(drop).ok());
