@@ -58,6 +58,8 @@ fn a_row_that_the_feed_never_shows_is_found() {
     let sql = |sql: &str| database.psql(sql).expect("done");
     let home = deliver_with_a_gap(&database, "postgres-feed", true);
     sql("delete from ob where id = 1");
+    assert_eq!(verify(&home, 0)["consumers"][0]["result"], "balanced", "the row was kept");
+    sql("delete from postrider.ob_kept");
     assert_eq!(verify(&home, 0)["consumers"][0]["result"], "unknown");
     sql("insert into ob (postrider_seq) overriding system value values (2)");
     for _before_and_after_a_tick in 0..2 {
