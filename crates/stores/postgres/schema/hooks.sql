@@ -190,7 +190,7 @@ BEGIN
         ORDER BY a.outbox
     LOOP
         -- This needs no right on the table, so a failure below must not undo it.
-        PERFORM {schema}.grant_keep_function(adoption.outbox);
+        PERFORM {schema}.share_keep_function(adoption.outbox);
         BEGIN
             was_missing := {schema}.find_keep_problem(adoption.outbox) IS NOT NULL;
             PERFORM {schema}.keep_deleted_rows(adoption.outbox);

@@ -72,7 +72,7 @@ $body$;
 
 -- Lets the owner of a partitioned table use the triggers' function. The server copies the row
 -- trigger to each new partition, which would otherwise fail.
-CREATE OR REPLACE FUNCTION {schema}.grant_keep_function(outbox text) RETURNS void
+CREATE OR REPLACE FUNCTION {schema}.share_keep_function(outbox text) RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     keeper pg_catalog.regprocedure :=
@@ -108,7 +108,7 @@ BEGIN
         RAISE EXCEPTION 'no table was adopted as outbox "%"', left(outbox, 64)
             USING ERRCODE = 'undefined_object';
     END IF;
-    PERFORM {schema}.grant_keep_function(outbox);
+    PERFORM {schema}.share_keep_function(outbox);
     SELECT string_agg(DISTINCT 'ONLY ' || t.part, ', ') INTO parts
     FROM {schema}.list_keep_triggers(outbox) AS t WHERE t.state IS DISTINCT FROM 'A';
     IF parts IS NULL OR NOT {schema}.reads_kept_rows(outbox) THEN
@@ -149,7 +149,7 @@ DECLARE
     source pg_catalog.regclass := ({schema}.find_adopted(outbox)).source;
     parts  pg_catalog.text;
 BEGIN
-    PERFORM {schema}.grant_keep_function(outbox);
+    PERFORM {schema}.share_keep_function(outbox);
     SELECT string_agg(DISTINCT 'ONLY ' || t.part, ', ') INTO parts
     FROM {schema}.list_keep_triggers(outbox) AS t JOIN pg_class AS c ON c.oid = t.part
     WHERE t.state IS DISTINCT FROM 'A'
