@@ -506,7 +506,9 @@ fn set_relay_defaults(parts: &mut ParsedSections) {
 /// Gives a setting a default of the source's kind, which is at `place`, unless the file sets it.
 pub(super) fn set_default(section: &mut Section, name: &str, text: String, place: Place) {
     let key = section.list_values().map(|(key, _)| key).find(|key| key.name == name);
-    if let Some(key) = key.filter(|_| section.place_of(name).is_none()) {
+    if let Some(key) = key
+        && section.place_of(name).is_none()
+    {
         section.set(key, text.into(), place).expect("a kind's default fits its key");
     }
 }

@@ -82,7 +82,7 @@ impl ChosenTable {
         let approvals = &self.history.approvals;
         let counts = !approvals.list_numbers().is_empty()
             && (!approvals.is_restored || info.publication.is_some());
-        approvals.latest().filter(|_| counts)
+        if counts { approvals.latest() } else { None }
     }
 
     /// Returns the columns that the table's rule would send, and that are not approved.
