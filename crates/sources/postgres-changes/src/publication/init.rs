@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use postrider_core::{Error, ErrorKind, Result};
 use postrider_postgres_session::ReadCell;
+use tokio::time::{Instant, sleep_until};
 
 use crate::catalog::history;
 use crate::config::TableConfigs;
@@ -118,8 +119,12 @@ async fn try_once(shared: &SharedState, rules: &Arc<TableConfigs>, actor: Actor<
     if let Some(named) = named {
         named.store(&context).await?;
     }
+    let noticed_at = Instant::now() + approval::REFUSAL_TTL;
     script.run(connections).await?;
     shared.record_stored(rules);
+    if approvals.iter().any(|(_, all)| all.list_starts().next().is_some()) {
+        sleep_until(noticed_at).await;
+    }
     Ok(())
 }
 

@@ -40,6 +40,7 @@ mod tests;
 mod withdrawal;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use crate::catalog::TableInfo;
 use crate::config::TableConfig;
@@ -52,6 +53,11 @@ pub(crate) use messages::{
 use order::ColumnOrder;
 pub(crate) use record::{Approval, Approvals};
 pub(crate) use withdrawal::withdraw_approvals;
+
+/// The log does not announce an approval. So a sink leaves a column out for at most this long
+/// before it reads the approvals again, and `init` waits this long after it has stored them. Every
+/// transaction that commits after `init` has returned is thus sent with the new columns.
+pub(crate) const REFUSAL_TTL: Duration = Duration::from_millis(500);
 
 /// A change, as far as the log describes it.
 pub(crate) struct Change<'a> {

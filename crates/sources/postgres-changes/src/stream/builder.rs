@@ -64,6 +64,8 @@ pub(super) struct BuiltTable {
     /// If set, the table is right only for the changes that had committed when it was built, and
     /// that commit before this LSN.
     pub(super) valid_until: Option<Lsn>,
+    /// Whether an approval could add a column that is left out now.
+    pub(super) awaits_approval: bool,
 }
 
 /// Applies the `[[source.table]]` rules to tables, and runs every check that must pass before a row

@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use postrider_core::Result;
 use postrider_postgres_replication::pgoutput::Message;
+use tokio::time::Instant;
 
 use super::Stream;
 use super::builder::BuiltTable;
@@ -23,6 +24,7 @@ use super::log::{ChangePart, describe_stray_message, take_snapshot};
 use super::relations::Validity;
 use super::rows::{Crossing, encode, refuse_without_key};
 use crate::envelope::RowChange;
+use crate::rules::approval::REFUSAL_TTL;
 use crate::session;
 use crate::table::{Op, Table};
 
@@ -50,12 +52,13 @@ impl Stream<'_> {
             // look dropped, so that nothing would check its names in `hide` and `hash`.
             self.log.wait_until_open_visible(connections).await?;
         }
+        let began = Instant::now();
         let (snapshot, end) = take_snapshot(connections).await?;
         let current = self.shared.describe(&[id]).await?;
         let relation = self.relations.get(id)?;
         let at = self.log.transaction()?.commit;
         let states = &self.tables.states;
-        let BuiltTable { table, omission, valid_until } =
+        let BuiltTable { table, omission, valid_until, awaits_approval } =
             self.builder.build_from_log(states, (relation, at), current.first()).await?;
         if table.is_none() && current.first().is_none_or(|info| info.publication.is_none()) {
             tracing::warn!(
@@ -72,9 +75,10 @@ impl Stream<'_> {
         let has_composite = table.as_ref().is_some_and(|table| {
             !table.is_debezium && table.columns.iter().any(|column| column.kind.has_attributes())
         });
-        let validity = match valid_until {
-            Some(until) => Some(Validity { until: until.min(end), snapshot: Some(snapshot) }),
-            None => has_composite.then_some(Validity { until: end, snapshot: None }),
+        let validity = Validity {
+            until: valid_until.map(|until| until.min(end)).or(has_composite.then_some(end)),
+            snapshot: valid_until.map(|_| snapshot),
+            expires_at: awaits_approval.then_some(began + REFUSAL_TTL),
         };
         self.relations.set_table(id, table.clone(), validity);
         Ok(table)

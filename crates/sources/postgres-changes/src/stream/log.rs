@@ -56,6 +56,7 @@ pub(super) struct Transaction {
     pub(super) xid: u32,
     /// Where the commit record begins.
     pub(super) commit: Lsn,
+    pub(super) received_at: Instant,
     /// The number of changes so far, with or without an event.
     changes: u32,
     /// The number of events that these changes have caused.
@@ -174,6 +175,7 @@ impl LogState {
             origin: EventOrigin::new(Some(xid), at.saturating_add(SERVER_EPOCH_US), commit),
             xid,
             commit,
+            received_at: Instant::now(),
             changes: 0,
             events: 0,
             inserted_keys: BTreeSet::new(),

@@ -10,18 +10,30 @@ use postrider_core::{ConsumerName, Result};
 use postrider_postgres_replication::Lsn;
 use postrider_postgres_replication::pgoutput::Relation;
 use postrider_postgres_session::log::Snapshot;
+use tokio::time::Instant;
 
 use super::filter::RowFilter;
 use super::log::{Transaction, describe_stray_message, is_visible};
 use super::old_rows::PartitionIdentities;
 use crate::table::Table;
 
-/// The changes for which a table was built.
+/// The transactions for which a table was built. Each limit that is set applies.
+#[derive(Default)]
 pub(super) struct Validity {
     /// They commit before this LSN.
-    pub(super) until: Lsn,
-    /// If set, it sees their transactions. One that it does not see may have altered a type.
+    pub(super) until: Option<Lsn>,
+    /// This snapshot sees them. One that it does not see may have altered a type.
     pub(super) snapshot: Option<Snapshot>,
+    /// They are received before this time.
+    pub(super) expires_at: Option<Instant>,
+}
+
+impl Validity {
+    fn covers(&self, open: &Transaction) -> bool {
+        self.until.is_none_or(|until| open.commit < until)
+            && self.snapshot.as_ref().is_none_or(|snapshot| is_visible(snapshot, open.xid))
+            && self.expires_at.is_none_or(|expires_at| open.received_at < expires_at)
+    }
 }
 
 /// A table as the log last described it.
@@ -31,8 +43,8 @@ struct RelationState {
     /// `[[source.table]]` rule matches.
     table: Option<Option<Arc<Table>>>,
     is_schema_sent: bool,
-    /// If set, the table is built again for any change that this does not cover.
-    validity: Option<Validity>,
+    /// The table is built again for any change that this does not cover.
+    validity: Validity,
     /// The `[[source.table]]` rule's filter, which is compiled at the table's first change.
     filter: Option<Box<RowFilter>>,
 }
@@ -52,7 +64,7 @@ impl Relations {
             relation,
             table: None,
             is_schema_sent: false,
-            validity: None,
+            validity: Validity::default(),
             filter: None,
         };
         self.by_id.insert(state.relation.id, state);
@@ -70,19 +82,14 @@ impl Relations {
         open: &Transaction,
     ) -> Result<Option<Option<Arc<Table>>>> {
         let state = self.by_id.get(&id).ok_or_else(describe_stray_message)?;
-        let is_current = state.validity.as_ref().is_none_or(|Validity { until, snapshot }| {
-            open.commit < *until && snapshot.as_ref().is_none_or(|it| is_visible(it, open.xid))
-        });
-        Ok(if is_current { state.table.clone() } else { None })
+        Ok(if state.validity.covers(open) { state.table.clone() } else { None })
     }
 
-    pub(super) fn set_table(
-        &mut self,
-        id: u32,
-        table: Option<Arc<Table>>,
-        validity: Option<Validity>,
-    ) {
-        self.by_id.entry(id).and_modify(|one| (one.table, one.validity) = (Some(table), validity));
+    /// Keeps a table that was built anew. It may have other columns, so its schema is compared.
+    pub(super) fn set_table(&mut self, id: u32, table: Option<Arc<Table>>, validity: Validity) {
+        if let Some(state) = self.by_id.get_mut(&id) {
+            (state.table, state.validity, state.is_schema_sent) = (Some(table), validity, false);
+        }
     }
 
     /// Makes the table's next change build the table again.

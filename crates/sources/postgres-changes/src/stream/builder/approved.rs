@@ -80,14 +80,15 @@ impl TableBuilder {
                 approval::decide_dropped(&approvals, &change, &dropped)
             }
         };
-        // The log announces neither the end of a doubt, nor an approval, nor a new attribute.
+        // The log announces neither the end of a doubt nor a new attribute.
         let mut composite = names.iter().zip(attributes).filter(|(_, hash)| !hash.is_empty());
         let may_change =
             needs_snapshot || composite.any(|it| approved.iter().any(|own| own == it.0));
         let next_start = approvals.list_starts().filter(|start| *start > commit).min();
         let valid_until = next_start.or(may_change.then_some(u64::MAX)).map(Lsn);
         if approved.len() == wanted.len() && !needs_snapshot {
-            return Ok(BuiltTable { table: Some(Arc::new(table)), omission: None, valid_until });
+            let table = Some(Arc::new(table));
+            return Ok(BuiltTable { table, valid_until, ..BuiltTable::default() });
         }
         if let (Origin::Log { .. }, Some(present)) = (origin, &present) {
             self.record_refused(table.id, &present.list_unapproved(&approvals), &approvals).await?;
@@ -103,7 +104,9 @@ impl TableBuilder {
         };
         // A dropped table can't be read again.
         let omission = omission.filter(|_| current.is_some());
-        Ok(BuiltTable { table, omission, valid_until })
+        // A table that can't be sent at all begins anew after its approval, with a snapshot.
+        let awaits_approval = current.is_some() && table.is_some();
+        Ok(BuiltTable { table, omission, valid_until, awaits_approval })
     }
 
     /// Warns that only the `sent` values are sent. A table with a composite type is built for each

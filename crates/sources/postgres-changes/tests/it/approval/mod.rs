@@ -72,6 +72,20 @@ async fn a_new_column_is_left_out_until_a_person_approves_it_and_then_arrives_in
 }
 
 #[tokio::test]
+async fn the_first_change_after_an_approval_has_the_column() {
+    let fixture = Fixture::new(PERSON).await;
+    let mut consumer = fixture.start(configure_hiding().snapshot(SnapshotMode::Never)).await;
+    for column in ["city", "street", "floor"] {
+        fixture.sql.run(&format!("ALTER TABLE person ADD {column} text")).await;
+        fixture.sql.run(&format!("UPDATE person SET {column} = 'before'")).await;
+        assert_eq!(consumer.take(1).await[0]["after"].get(column), None);
+        approve_all(&consumer.source).await;
+        fixture.sql.run(&format!("UPDATE person SET {column} = 'after'")).await;
+        assert_eq!(consumer.take(1).await[0]["after"][column], "after");
+    }
+}
+
+#[tokio::test]
 async fn a_column_is_known_by_its_identity_and_a_later_init_approves_what_is_newly_named() {
     let fixture = Fixture::new(&format!("{PERSON}; CREATE TABLE note (id int PRIMARY KEY)")).await;
     let list = |names: &[&str]| TableConfig::new("public.person").columns(texts(names));
