@@ -19,8 +19,7 @@ use crate::rules::approval::{
     self, Approval, Approvals, Change, Decision, DroppedTable, PresentTable, opening,
 };
 use crate::rules::past::Column;
-use crate::table::former_columns::TablePast;
-use crate::table::{Table, Visibility};
+use crate::table::{Table, TablePast, Visibility};
 
 /// Lists the columns of table `$1`, with the versions of their catalog rows and the log's end. The
 /// boolean says whether a row is older than the `catalog_xmin` of slot `$2`. Every change that the
@@ -76,7 +75,10 @@ impl TableBuilder {
             (_, Some((info, filter))) if filter.is_displaced(info) => Decision::default(),
             (Some(present), _) => approval::decide(&approvals, &change, present),
             (None, _) => {
-                let dropped = DroppedTable { key: &table.schema.key, seen: &past.columns };
+                let protected = &list_once_protected(past) - &approvals.list_numbers();
+                let protected = &protected | &approvals.list_hashed();
+                let dropped =
+                    DroppedTable { key: &table.schema.key, seen: &past.columns, protected };
                 approval::decide_dropped(&approvals, &change, &dropped)
             }
         };
@@ -228,11 +230,15 @@ impl TableBuilder {
     }
 }
 
+/// Returns the numbers of the columns that were ever hidden or hashed.
+fn list_once_protected(past: &TablePast) -> BTreeSet<i16> {
+    past.schema.iter().flat_map(|schema| &schema.numbers).map(|(number, _)| *number).collect()
+}
+
 /// Returns the numbers of the columns that a snapshot would hide or hash, and of the dropped
 /// columns that were ever hidden or hashed.
 fn list_protected(table: &Table, info: &TableInfo, past: &TablePast) -> BTreeSet<i16> {
-    let ever = past.schema.iter().flat_map(|schema| &schema.numbers);
-    let mut protected = BTreeSet::from_iter(ever.map(|(number, _)| *number));
+    let mut protected = list_once_protected(past);
     let published = info.columns.iter().filter(|one| one.is_published).map(|one| &one.name);
     // A guess from the row's names holds for a snapshot only if the table still has those names.
     let has_same_names = published.eq(table.columns.iter().map(|one| &one.name));

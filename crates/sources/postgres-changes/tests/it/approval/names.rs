@@ -45,6 +45,24 @@ async fn a_hashed_value_is_not_sent_in_clear_text_when_a_public_column_takes_its
 }
 
 #[tokio::test]
+async fn a_hashed_column_that_is_gone_and_no_longer_listed_is_not_sent_in_clear_text() {
+    for (migration, end) in [
+        ("DROP email", "SELECT"),
+        ("DROP email", "DROP TABLE person"),
+        ("RENAME email TO brief; ALTER TABLE person DROP brief", "DROP TABLE person"),
+    ] {
+        let fixture = Fixture::new(TABLE).await;
+        let mut consumer = fixture.start(configure_hashing(&["email"])).await;
+        let sql = format!("{INSERT}; ALTER TABLE person {migration}");
+        migrate(&fixture, &mut consumer, &sql, &[]).await;
+        fixture.sql.run(end).await;
+        let event = consumer.take(1).await.remove(0);
+        assert_eq!(event["op"], "insert", "{migration}; {end}");
+        assert!(!event.to_string().contains("PRIVATE"), "{migration}; {end}: {event}");
+    }
+}
+
+#[tokio::test]
 async fn a_column_that_is_taken_out_of_hash_arrives_in_clear_text() {
     let fixture = Fixture::new(TABLE).await;
     let mut consumer = fixture.start(configure_hashing(&["note"])).await;
