@@ -132,6 +132,14 @@ impl Schedule {
         relay
     }
 
+    /// Panics if `status` takes the application's ordinary work for a fault of the table.
+    fn expect_quiet_guards(&self) {
+        let status = self.home.postrider(&["status"]).expect(0);
+        for alarm in ["not kept for delivery", "was reset", "would skip rows"] {
+            assert!(!status.out.contains(alarm), "{}", status.out);
+        }
+    }
+
     /// Returns how many different events have arrived. Panics if one is out of order, or if ids
     /// and events do not pair up.
     fn check_arrivals(&self) -> u64 {
@@ -185,6 +193,7 @@ fn play(kind: &str, seed: u64) {
             eventually("events flow", || {
                 (schedule.receiver.accepted().len() > before).then_some(())
             });
+            schedule.expect_quiet_guards();
             std::thread::sleep(Duration::from_millis(pick(600)));
             let fault = faults.remove(pick(faults.len() as u64) as usize);
             relay = schedule.cause(fault, relay, Duration::from_millis(200 + pick(800)));

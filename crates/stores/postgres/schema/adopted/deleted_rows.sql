@@ -52,12 +52,19 @@ $body$;
 -- Saves the rows of the table or partition `truncated` that retention has not passed. It also saves
 -- those of the partitions below it that have no trigger of their own yet.
 CREATE OR REPLACE FUNCTION {schema}.save_truncated_rows(outbox text, truncated regclass)
-RETURNS void LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp SET row_security = on
-AS $body$
+RETURNS void LANGUAGE plpgsql VOLATILE SET jit = off
+{text_settings}
+SET search_path = pg_catalog, pg_temp SET row_security = on AS $body$
 DECLARE
     passed_seq bigint;
     oldest_xid pg_catalog.xid8;
     part       pg_catalog.regclass;
+    source     pg_catalog.text;
+    -- The number's column is unknown while Postrider's tables are empty.
+    is_pending pg_catalog.text := format('o.tableoid = $3'
+        ' AND (%s <= $1 AND NOT %I.may_be_newer_version(o.xmin, $2)) IS NOT TRUE',
+        coalesce('o.' || quote_ident(({schema}.find_number_columns(outbox)).seq), 'NULL'),
+        {schema_text});
 BEGIN
     PERFORM {schema}.check_row_security(outbox, session_user);
     -- The snapshot of a tick from a dump says nothing about this cluster's rows.
@@ -69,14 +76,25 @@ BEGIN
         WHERE t.job = 'truncate' AND (t.part = truncated
             OR NOT t.is_enabled AND t.part IN (SELECT {schema}.list_adopted_parts(truncated)))
     LOOP
-        -- The role may have rights only on the table, and not on its partitions. The number's
-        -- column is unknown while Postrider's tables are empty.
-        EXECUTE format('SELECT count(%1$I.%2$I(o.*, o.xmin)) FROM %3$s AS o WHERE o.tableoid = $3'
-            ' AND (%4$s <= $1 AND NOT %1$I.may_be_newer_version(o.xmin, $2)) IS NOT TRUE',
-            {schema_text}, outbox || '_save', CASE WHEN has_table_privilege(part, 'SELECT')
-                THEN 'ONLY ' || part ELSE ({schema}.find_adopted(outbox)).source::text END,
-            coalesce('o.' || quote_ident(({schema}.find_number_columns(outbox)).seq), 'NULL'))
-            USING passed_seq, oldest_xid, part::oid;
+        -- The role may have rights only on the table, and not on its partitions.
+        source := CASE WHEN has_table_privilege(part, 'SELECT') THEN 'ONLY ' || part
+            ELSE ({schema}.find_adopted(outbox)).source::text END;
+        -- TRUNCATE has locked the table, so one statement saves all rows if the mapping fits them.
+        BEGIN
+            IF {schema}.find_fitting_table(outbox) IS NOT NULL THEN
+                EXECUTE format('INSERT INTO %1$I.%2$I SELECT r.xid, r.seq, r.created_at, r.id,'
+                    ' r.key, r.topic, r.type, r.content_type, r.headers, r.payload,'
+                    ' %1$I.%3$I(o.*), o.xmin FROM %5$s AS o, %1$I.%4$I(o.*) AS r'
+                    ' WHERE r.seq IS NOT NULL AND %6$s', {schema_text}, outbox || '_kept',
+                    outbox || '_row_id', outbox || '_row', source, is_pending)
+                    USING passed_seq, oldest_xid, part::oid;
+                CONTINUE;
+            END IF;
+        EXCEPTION WHEN OTHERS THEN
+            NULL;
+        END;
+        EXECUTE format('SELECT count(%I.%I(o.*, o.xmin)) FROM %s AS o WHERE %s', {schema_text},
+            outbox || '_save', source, is_pending) USING passed_seq, oldest_xid, part::oid;
     END LOOP;
 END
 $body$;

@@ -259,14 +259,15 @@ async fn a_kept_row_is_the_same_event_whatever_the_settings_of_the_session() {
             headers jsonb DEFAULT '{{"n": 1}}', created_at timestamptz DEFAULT now())"#
         );
         let mut table = Adopted::create_with(Version::V15, &sql, "'{}', true").await;
-        table.run("INSERT INTO box DEFAULT VALUES; INSERT INTO box DEFAULT VALUES").await;
-        let in_place = table.read_records().await;
-        table
-            .run(
-                "SET timezone = 'Asia/Tokyo'; SET datestyle = 'German';
-                DELETE FROM box WHERE id = 1; ALTER TABLE box RENAME type TO kind; DELETE FROM box",
-            )
-            .await;
+        let mut in_place = Vec::new();
+        for removal in
+            ["DELETE FROM box", "TRUNCATE box", "ALTER TABLE box RENAME type TO kind; TRUNCATE box"]
+        {
+            table.run("RESET ALL; INSERT INTO box DEFAULT VALUES").await;
+            in_place.extend(table.read_records().await);
+            let settings = "SET timezone = 'Asia/Tokyo'; SET datestyle = 'German'";
+            table.run(&format!("{settings}; {removal}")).await;
+        }
         let unmapped = "SELECT count(unmapped) FROM postrider.box_kept";
         assert_eq!(query_value::<i64>(&table.app, unmapped).await, 1);
         table.position = Position::START;
@@ -293,6 +294,19 @@ async fn a_bulk_delete_uses_no_subtransaction_ids() {
     table.run("DELETE FROM box").await;
     let writers = "SELECT count(DISTINCT xmin::text) FROM postrider.box_kept";
     assert_eq!(query_value::<i64>(&table.app, writers).await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_truncate_saves_its_rows_in_one_statement() {
+    let mut table = Adopted::create(Version::V15, true).await;
+    table.run("1; 2; 3; SET track_functions = 'pl'; BEGIN; TRUNCATE box").await;
+    let calls = "SELECT coalesce(sum(calls), 0)::bigint FROM pg_stat_xact_user_functions
+        WHERE funcname = 'box_save'";
+    assert_eq!(query_value::<i64>(&table.app, calls).await, 0);
+    table.run("4; DELETE FROM box").await;
+    assert_eq!(query_value::<i64>(&table.app, calls).await, 1);
+    table.run("COMMIT").await;
+    assert_eq!(table.read().await, "1 2 3 4");
 }
 
 async fn a_batch_reads_only_its_own_rows(version: Version) {
