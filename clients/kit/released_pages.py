@@ -68,7 +68,7 @@ def _check_consumer(language: Language, servers: Servers, folder: Path, transpor
 
 
 def check_released_pages(report: Report, language: Language, servers: Servers) -> None:
-    commit = (ROOT / "releases/last.txt").read_text().strip()
+    commit = (ROOT / "harness/releases/last.txt").read_text().strip()
     prefix = f"{language.name}/release {commit[:7]}"
     read = partial(_read_file, commit)
     if not (page := read_page(language, read)):

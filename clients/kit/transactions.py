@@ -121,7 +121,7 @@ def check_cases(report: Report, prefix: str, session: Session, cases: list[Case]
 def check_older_schema(session: Session) -> None:
     """The last release without events for later must not take one for an ordinary event."""
     with closing(sqlite3.connect(session.store.db["path"])) as db:
-        dump = (ROOT / "releases/1516d68/stores/sqlite.dump.gz").read_bytes()
+        dump = (ROOT / "harness/releases/1516d68/stores/sqlite.dump.gz").read_bytes()
         db.executescript(gzip.decompress(dump).decode())
     session.commit({"do": "sql", "text": "DELETE FROM postrider_inbox"})
     step = {"do": "append", "event": complete({"notBefore": "2999-01-01T00:00:00Z"}, "older")}

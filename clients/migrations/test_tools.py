@@ -15,7 +15,7 @@ from test_next import check_all
 
 POSTRIDER = os.environ["POSTRIDER"]
 SERVER = urlsplit(os.environ["DATABASE_URL"])
-VERSION_19 = Path(__file__).resolve().parents[2] / "releases/1516d68/stores"
+VERSION_19 = Path(__file__).resolve().parents[2] / "harness/releases/1516d68/stores"
 
 # Both need the tool's own search path. The second fails until the table `ready` exists.
 BEFORE = "CREATE TABLE mine (id uuid)"

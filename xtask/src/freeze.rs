@@ -40,6 +40,6 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     tests.env("POSTRIDER_FREEZE_BINARY", binary).env("POSTRIDER_FREEZE_FOLDER", name);
     process::require("fill the release's stores", &mut tests)?;
     fs::write(workspace.root.join(FILE), &commit).with_context(|| format!("write {FILE}"))?;
-    eprintln!("wrote releases/{name} and {FILE}; run cargo xtask test, then commit them");
+    eprintln!("wrote harness/releases/{name} and {FILE}; run cargo xtask test, then commit them");
     Ok(ExitCode::SUCCESS)
 }

@@ -61,7 +61,7 @@ enum Command {
     Dist(dist::Args),
     /// Runs the packages under systemd, Docker or a kubelet, in an emulated machine.
     Guest(test::guest::Args),
-    /// Makes a revision the last release, and saves stores that it has filled in releases/.
+    /// Makes a revision the last release, and saves stores that it has filled in harness/releases.
     Freeze(freeze::Args),
     /// Builds the pages in docs/ as an mdBook, and checks their spelling and links.
     Book,

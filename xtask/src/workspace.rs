@@ -193,7 +193,7 @@ pub(crate) fn is_product_source(file: &TextFile) -> bool {
 
 /// Returns whether no rule may change this file, because it is part of a frozen release.
 pub(crate) fn is_frozen(path: &str) -> bool {
-    path.strip_prefix("releases/").is_some_and(|rest| rest.contains('/'))
+    path.strip_prefix("harness/releases/").is_some_and(|rest| rest.contains('/'))
 }
 
 /// Returns the folder for the cargo commands that xtask installs.
@@ -220,8 +220,8 @@ mod tests {
 
     #[test]
     fn only_the_folders_of_releases_are_frozen() {
-        assert!(is_frozen("releases/7d17aac/stores/sqlite.txt"));
-        assert!(!is_frozen("releases/README.md"));
+        assert!(is_frozen("harness/releases/7d17aac/stores/sqlite.txt"));
+        assert!(!is_frozen("harness/releases/README.md"));
     }
 
     #[test]

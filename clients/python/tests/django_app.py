@@ -12,7 +12,7 @@ from unittest import TestCase, skipUnless
 from urllib.parse import urlsplit
 
 POSTRIDER = os.environ["POSTRIDER"]
-RELEASES = Path(__file__).resolve().parents[3] / "releases"
+RELEASES = Path(__file__).resolve().parents[3] / "harness/releases"
 # The releases whose app ended with each of these migrations.
 ENDED_WITH = {"0001_initial": "4f29d04", "0002_upgrade": "7d17aac", "0003_upgrade": "bf56379"}
 

@@ -1,4 +1,4 @@
-//! The dumps of databases in `releases/`, which are stored compressed.
+//! The dumps of databases in `harness/releases`, which are stored compressed.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -8,7 +8,7 @@ use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 
-const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../releases");
+const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../releases");
 
 /// Returns the text of a release's dump, such as `sqlite.dump`.
 ///

@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn the_runner_and_unknown_files_affect_everything() {
-        for path in ["Cargo.lock", "xtask/src/main.rs", "releases/last.txt", "new/file"] {
+        for path in ["Cargo.lock", "xtask/src/main.rs", "harness/releases/last.txt", "new/file"] {
             assert_eq!(select(path), None, "{path}");
             assert!(change(path).affects(&[Files::RustAndSql, Files::Pages]), "{path}");
         }

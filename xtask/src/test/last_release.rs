@@ -11,7 +11,7 @@ use crate::process;
 use crate::workspace::Workspace;
 
 /// Holds the last release's commit.
-pub(crate) const FILE: &str = "releases/last.txt";
+pub(crate) const FILE: &str = "harness/releases/last.txt";
 
 pub(crate) fn read_commit(workspace: &Workspace) -> Result<String> {
     let text = fs::read_to_string(workspace.root.join(FILE));

@@ -1,12 +1,12 @@
-//! The folders of `releases/`, each with the dumps that one release's binary has made.
+//! The folders of `harness/releases`, each with the dumps that one release's binary has made.
 
 use std::path::{Path, PathBuf};
 
 use postrider_servers::dumps;
 
-const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../releases");
+const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../harness/releases");
 
-/// A folder of `releases/`.
+/// A folder of `harness/releases`.
 pub(super) struct Folder {
     pub(super) name: String,
     /// Whether `cargo xtask freeze` is writing it.
@@ -34,7 +34,7 @@ impl Folder {
         let names = entries.map(|entry| entry.file_name().display().to_string());
         let all = names.map(|name| Self { name, is_freezing: false });
         let found: Vec<_> = all.filter(|folder| folder.has(file)).collect();
-        assert!(!found.is_empty(), "no folder of releases/ has {file}");
+        assert!(!found.is_empty(), "no folder of harness/releases/ has {file}");
         found
     }
 
@@ -48,7 +48,9 @@ impl Folder {
 
     pub(super) fn read(&self, file: &str) -> String {
         let text = std::fs::read_to_string(self.locate(file));
-        text.unwrap_or_else(|error| panic!("read {file} of releases/{}: {error}", self.name))
+        text.unwrap_or_else(|error| {
+            panic!("read {file} of harness/releases/{}: {error}", self.name)
+        })
     }
 
     pub(super) fn write(&self, file: &str, text: &str) {

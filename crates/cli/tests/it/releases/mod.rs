@@ -1,4 +1,4 @@
-//! What the releases stored, as `releases/` keeps it, opens whole in this build.
+//! What the releases stored, as `harness/releases` keeps it, opens whole in this build.
 //!
 //! `cargo xtask freeze` runs the same tests on a release's binary. They then write the files that
 //! are missing, so a line's format must never change.

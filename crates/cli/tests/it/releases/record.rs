@@ -67,8 +67,8 @@ pub(super) fn write_record(home: &Home, source: &dyn Source, folder: &Folder, re
 pub(super) fn check(home: &Home, source: &dyn Source, folder: &Folder) {
     let name = source.name();
     let remedy = format!(
-        "What a release stored must open whole: releases/{}/stores/{name}.txt. Correct the \
-         upgrade, or read the stored format too",
+        "What a release stored must open whole: harness/releases/{}/stores/{name}.txt. Correct \
+         the upgrade, or read the stored format too",
         folder.name
     );
     eprintln!("{remedy}");
