@@ -1,4 +1,4 @@
-//! The length of lines, which is a rule, and of files, which is advice. STYLE.md has the numbers.
+//! The length of lines, which is a rule, and of files, which is advice.
 
 use super::finding::Finding;
 use crate::workspace::TextFile;
