@@ -193,6 +193,10 @@ crate::codes! {
         Optional Problem RELAY_CHECKPOINTS "relay.checkpoints"
             "without checkpoints, the relay soon stops reading, and sends events again after a \
                 crash" => "correct the reported cause; the relay then resumes by itself";
+        Optional Problem RELAY_LEASES "relay.leases"
+            "after each lost lease, the events since the last checkpoint are sent again"
+            => "find what slows the database's writes, or set lease_ttl to more than four times \
+                its longest response time";
         Optional Problem RELAY_READY "relay.ready"
             "the relay reports a problem that no other check covers"
             => "correct the reported cause; for details, request /readyz with viewer_token as the \

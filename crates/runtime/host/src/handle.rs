@@ -34,7 +34,7 @@ impl RouteHandle {
             Err(notice) => return vec![notice.into()],
         };
         let faults = running.status.list_faults().into_iter();
-        let faults = faults.chain(running.status.find_pruning_fault());
+        let faults = faults.chain(running.status.list_side_faults());
         faults.map(|fault| self.describe(fault, &running)).collect()
     }
 

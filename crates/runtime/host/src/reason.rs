@@ -62,11 +62,13 @@ impl Reason {
 
     /// Returns whether the fault has lasted too long to be a hiccup.
     pub(crate) fn is_lasting(&self) -> bool {
-        self.is_unready || self.is_of_retention() || self.is_of_event()
+        self.is_unready || self.is_side_fault() || self.is_of_event()
     }
 
-    fn is_of_retention(&self) -> bool {
-        [codes::RETENTION_STALLED, codes::RETENTION_BEHIND].contains(&self.effect)
+    /// Returns whether events flow all the same, and the fault's effect has the remedy.
+    pub(crate) fn is_side_fault(&self) -> bool {
+        [codes::RETENTION_STALLED, codes::RETENTION_BEHIND, codes::RELAY_LEASES]
+            .contains(&self.effect)
     }
 
     /// Returns whether one event is at fault, and its sink confirms others.
@@ -76,7 +78,7 @@ impl Reason {
 
     /// Returns whether `code` explains the fault, and has its remedy.
     pub fn is_explained(&self) -> bool {
-        self.code != self.effect || self.is_of_retention()
+        self.code != self.effect || self.is_side_fault()
     }
 
     /// Returns what to do about the fault.

@@ -428,12 +428,12 @@ impl Coordinator {
         let store = self.store.clone();
         let lease_set = Arc::clone(&self.lease_set);
         let count = self.partitions.len();
-        let status = self.status.clone();
+        let (status, lease_ttl) = (self.status.clone(), *lease_ttl);
         let worker = async move {
             let exit = work.run(held.clone(), count, stop).await;
             lease_set.remove(&partition);
             if exit == WorkExit::LeaseLost {
-                status.record_lost_lease(&partition);
+                status.record_lost_lease(&partition, lease_ttl);
             }
             if exit == WorkExit::Done
                 && let Err(error) = store.release(&held.lease).await

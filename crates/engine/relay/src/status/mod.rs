@@ -7,6 +7,7 @@ mod backlog;
 mod counters;
 mod failures;
 mod faults;
+mod lease_losses;
 pub(crate) mod log_limit;
 mod outcomes;
 pub(crate) mod parked_alarm;
@@ -32,6 +33,7 @@ pub use failures::RecentFailure;
 pub(crate) use failures::RecentFailures;
 pub use faults::Fault;
 use faults::{Pipelines, UNREAD, add_pipeline_faults, add_sink_fault};
+use lease_losses::LeaseLosses;
 pub(crate) use outcomes::RecentOutcomes;
 pub use outcomes::{AttemptCounts, DeliveryLog, RecentDelivery};
 pub(crate) use stuck::OldestFailure;
@@ -65,6 +67,7 @@ struct Inner {
     pruning: Mutex<Option<(Duration, Option<Notice>)>>,
     /// Since when pruning is known to be far behind.
     pruning_behind: Mutex<Option<Duration>>,
+    lease_losses: Mutex<LeaseLosses>,
     deliveries: Mutex<DeliveryLog>,
     is_aside: watch::Sender<bool>,
     /// Whether something compares this relay with its peers, and may set `is_aside`.
@@ -231,8 +234,14 @@ impl RelayStatus {
         lock(&self.inner.pruning_behind).is_some()
     }
 
-    /// Returns a fault if pruning keeps failing, hangs or is far behind. Events flow all the same.
-    pub fn find_pruning_fault(&self) -> Option<Fault> {
+    /// Returns the faults under which events flow all the same: pruning that keeps failing, hangs
+    /// or is far behind, and leases that keep being lost.
+    pub fn list_side_faults(&self) -> Vec<Fault> {
+        let losses = lock(&self.inner.lease_losses).find_fault(self.clock.elapsed());
+        losses.into_iter().chain(self.find_pruning_fault()).collect()
+    }
+
+    fn find_pruning_fault(&self) -> Option<Fault> {
         self.find_pruning_stall().or_else(|| {
             let lasted = self.clock.elapsed().saturating_sub((*lock(&self.inner.pruning_behind))?);
             let fault = Fault::new(lasted, "pruning is over an hour behind".to_owned().into());
@@ -323,7 +332,8 @@ impl RelayStatus {
 
     /// Reports a lost lease as the reason why the relay is not ready, because a database that hangs
     /// gives no error. If the database did give an error, that error stays the reason.
-    pub(crate) fn record_lost_lease(&self, partition: &PartitionId) {
+    pub(crate) fn record_lost_lease(&self, partition: &PartitionId, lease_ttl: Duration) {
+        lock(&self.inner.lease_losses).record(lease_ttl, self.clock.elapsed());
         let text = format!(
             "the lease of partition {partition} was lost, and the database has not answered since"
         );

@@ -15,6 +15,7 @@ mod groups;
 mod hooked;
 mod idle;
 mod large;
+mod lease_losses;
 mod letters;
 mod once;
 mod outages;

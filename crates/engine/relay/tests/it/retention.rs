@@ -57,7 +57,7 @@ async fn a_backlog_is_deleted_in_twice_the_time_of_its_batches() {
 }
 
 fn is_behind(relay: &RunningRelay) -> bool {
-    relay.status.find_pruning_fault().is_some_and(|fault| fault.code == codes::RETENTION_BEHIND)
+    relay.status.list_side_faults().iter().any(|fault| fault.code == codes::RETENTION_BEHIND)
 }
 
 #[tokio::test(start_paused = true)]

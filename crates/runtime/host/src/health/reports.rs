@@ -117,7 +117,7 @@ fn build_posting(relay: &RunningRelay, config: &Config, mut reaches: Reaches) ->
     }
     // A start and a drain make a relay unready too, but are no failures.
     faults.retain(|fault| (fault.sink.is_some() || fault.cause.is_some()) && !is_unchecked(fault));
-    let faults = faults.into_iter().chain(relay.status.find_pruning_fault());
+    let faults = faults.into_iter().chain(relay.status.list_side_faults());
     let faults = Vec::from_iter(faults.map(|fault| Witness::new(fault, &relay.status, config)));
     let mut attempts = Vec::from_iter(relay.list_own_attempts());
     attempts.retain(|(_, one)| one.is_failing());
