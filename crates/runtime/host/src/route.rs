@@ -225,6 +225,7 @@ impl Route {
         tasks.spawn(confirm_changes(Arc::clone(&presence), relay.status()));
         let RouteOptions { is_member, metrics, .. } = options.clone();
         let idle_poll = running.opened.store.leases.idle_poll_interval(config.relay.lease_ttl);
+        tasks.spawn(health::watch_source(running.clone(), idle_poll));
         // A fleet's relays share the failures of their members in the control database instead.
         let mut sharing = JoinSet::new();
         if is_member {
@@ -236,7 +237,6 @@ impl Route {
             sharing.spawn(share.in_current_span());
             tasks.spawn(discards::share(running.clone(), current.borrow().group.clone()));
             tasks.spawn(health::watch_setups(route.clone(), running.clone()));
-            tasks.spawn(health::watch_source(running.clone(), idle_poll));
             tasks.spawn(capture(metrics.clone(), health::export(route, running.clone()).boxed()));
         }
         // If reading the controls fails, an old request looks new and causes one needless reload.

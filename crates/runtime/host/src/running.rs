@@ -43,8 +43,8 @@ pub struct RunningRelay {
     pub(crate) peers: watch::Sender<PeerReports>,
     /// What the live relays run. It is empty while this relay is alone with its consumers.
     pub(crate) setups: watch::Sender<Arc<Setups>>,
-    /// The problems that the source last reported about itself.
-    pub(crate) attention: watch::Sender<Vec<Notice>>,
+    /// The problems that the source last reported about itself; `None` until it has.
+    pub(crate) attention: watch::Sender<Option<Vec<Notice>>>,
     /// Whether a dead letter waited for an operator at the last count.
     pub(crate) any_parked: watch::Sender<bool>,
 }

@@ -97,3 +97,46 @@ fn commands_and_pages_keep_within_the_connections_of_a_server() {
     eventually("no page keeps a connection", || (run(open) == "0").then_some(()));
     home.postrider(&["status", "--check"]).expect(0);
 }
+
+#[test]
+#[ignore = "slow, needs: postgres"]
+fn a_problem_of_a_members_database_shows_until_it_is_cured_also_in_its_sleep() {
+    let server = Options::new(Version::V15).launch().expect("a server");
+    for name in ["open", "sound"] {
+        server.psql("postgres", &format!("CREATE DATABASE {name}")).expect("created");
+    }
+    let home = Home::new();
+    home.write(
+        "postrider.toml",
+        format!(
+            "[fleet]\nfolder = 'members'\nsleep_after = '35s'\n[source]\nkind = 'postgres-feed'\n\
+             url = '{}'\n[admin]\nlisten = '127.0.0.1:0'\n\
+             [[sink]]\nkind = 'jsonl'\npath = '{{member}}.jsonl'\n",
+            server.url("postgres", "{member}"),
+        ),
+    );
+    std::fs::create_dir(home.path("members")).expect("created");
+    ["members/open.toml", "members/sound.toml"].into_iter().for_each(|file| home.write(file, ""));
+    home.postrider(&["init"]).expect(0);
+    let functions = "EXECUTE ON ALL FUNCTIONS IN SCHEMA postrider";
+    server.psql("open", &format!("GRANT {functions} TO PUBLIC")).expect("granted");
+    let relay = Relay::start(&home);
+    let url = format!("http://{}", relay.address);
+    let expect_checks = |code| {
+        home.postrider(&["status", "--check"]).expect(code);
+        home.postrider(&["status", "--check", "--url", &url]).expect(code);
+    };
+    relay.wait_for_state("failing", 1);
+    expect_checks(1);
+    relay.wait_for_state("asleep", 1);
+    let held = "SELECT count(*) FROM pg_stat_activity WHERE datname = 'open'";
+    eventually("both sleep", || (server.psql("postgres", held).ok()? == "0").then_some(()));
+    relay.wait_for_sample("postrider_fleet_members{state=\"failing\"} 1");
+
+    let wakes = relay.wait_for_sample("postrider_fleet_wakes_total");
+    let wakes = wakes.lines().find(|line| line.starts_with("postrider_fleet_wakes_total"));
+    server.psql("open", &format!("REVOKE {functions} FROM PUBLIC")).expect("revoked");
+    relay.wait_for_state("asleep", 2);
+    expect_checks(0);
+    relay.wait_for_sample(&format!("{}\n", wakes.expect("a sample")));
+}

@@ -81,6 +81,9 @@ impl AwakeRelay {
                 if !self.stop.is_cancelled() {
                     show_attempts(row, running);
                 }
+                if let Some(problems) = &*running.attention.borrow() {
+                    row.source_problem = problems.first().cloned();
+                }
                 Some((running.progress.borrow().clone(), running.log.borrow().clone()))
             }
             Err(notice) => {

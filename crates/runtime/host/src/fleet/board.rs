@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use super::spec::Spec;
 use super::summary::{Counts, MemberState, RelayFacts, Report};
 use crate::handle::RouteHandle;
+use crate::reason::Reason;
 
 /// The age at which a failing member's counts are old. A running relay counts every 10 s, and a
 /// member backs off for 30 s by default.
@@ -55,6 +56,8 @@ pub(super) struct Row {
     pub(super) refusal: Option<Notice>,
     /// The error of the last check for work, or of the last run of the member's relay.
     pub(super) failure: Option<Notice>,
+    /// The first problem that the source last reported about itself. It outlasts a sleep.
+    pub(super) source_problem: Option<Notice>,
     /// The sinks at which most attempts failed when they last had any.
     pub(super) failing_sinks: BTreeSet<ConsumerName>,
     /// The codes of the problems that were logged since the member last worked.
@@ -71,7 +74,7 @@ pub(super) struct Row {
     /// When this relay last read the counts in `snapshot`. `None` if it has not read them since it
     /// got the member.
     pub(super) counted_at: Option<Timestamp>,
-    /// Whether the member sleeps with a paused backlog that may have grown since its last count.
+    /// Whether the member sleeps with a paused backlog or a `source_problem` that may have changed.
     pub(super) is_count_due: bool,
     pub(super) shared: Option<SharedReport>,
     /// Since when the member's report has been old or absent without a break.
@@ -82,7 +85,10 @@ impl Row {
     /// Sets the member's state to `state`, or to `Failing` if the member has a problem. Logs each
     /// new problem and each recovery.
     pub(super) fn show(&mut self, state: MemberState) {
-        let problem = self.failure.as_ref().or(self.refusal.as_ref());
+        let mut reasons = self.route.iter().flat_map(RouteHandle::list_reasons);
+        let side_fault = reasons.find(Reason::is_side_fault).map(|reason| reason.to_notice());
+        let known = [&self.failure, &self.refusal, &self.source_problem, &side_fault];
+        let problem = known.into_iter().find_map(Option::as_ref);
         let member = self.snapshot.name.as_str();
         if problem.is_none() {
             self.logged_codes.clear();
@@ -100,12 +106,12 @@ impl Row {
             }
             _ => {}
         }
-        let state = problem.map_or(state, |_| MemberState::Failing);
         self.snapshot.problem = problem.cloned();
         // A member sleeps only after a check has found that its counts are still right.
         if state == MemberState::Asleep {
             self.counted_at = Some(SystemClock.now());
         }
+        let state = problem.map_or(state, |_| MemberState::Failing);
         if state != self.snapshot.state || self.snapshot.since == Timestamp::default() {
             self.snapshot.state = state;
             self.snapshot.since = SystemClock.now();
@@ -128,7 +134,7 @@ impl Row {
     /// knows.
     pub(super) fn show_elsewhere(&mut self) {
         self.keep_last_report();
-        self.failure = None;
+        (self.failure, self.source_problem) = (None, None);
         self.failing_sinks.clear();
         self.snapshot.counts = Counts::default();
         self.show(MemberState::Elsewhere);

@@ -79,8 +79,9 @@ pub(super) async fn recount_awake(route: RouteHandle) -> Infallible {
     }
 }
 
-/// Counts the paused backlogs of sleeping members whose databases were written to, one at a time.
-/// Waking them instead would write leases, and so cause the next count. Never returns.
+/// Counts the paused backlogs of sleeping members whose databases were written to, one at a time,
+/// and checks whether their problems have ended. Waking them instead would write leases, and so
+/// cause the next count. Never returns.
 pub(super) async fn recount_asleep(fleet: FleetHandle) {
     let mut took = Duration::ZERO;
     loop {
@@ -114,6 +115,9 @@ async fn count_sleeper(fleet: &FleetHandle, name: &str, wakes: u64) {
     let config = visit.route.config.borrow().clone();
     let totals = sum_by_consumer(&progress.rows);
     let own = || config.sinks.iter().filter_map(|sink| totals.get(&sink.options.name));
+    let has_problem = fleet.view_member(name).is_some_and(|member| member.problem.is_some());
+    let is_cured =
+        has_problem && running.opened.read_problems().await.is_ok_and(|it| it.is_empty());
     let mut board = fleet.context.board();
     // A member that has woken since has newer figures of its own.
     if let Some(row) = board.rows.get_mut(name)
@@ -122,6 +126,9 @@ async fn count_sleeper(fleet: &FleetHandle, name: &str, wakes: u64) {
     {
         row.snapshot.counts.pending = own().map(|total| total.pending).sum();
         row.snapshot.counts.lag = own().map(|total| total.lag(at)).max().unwrap_or_default();
+        if is_cured && row.source_problem.take().is_some() {
+            fleet.wake(name);
+        }
     }
 }
 

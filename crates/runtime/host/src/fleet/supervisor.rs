@@ -392,7 +392,8 @@ impl Supervisor {
                 let is_written = std::mem::take(&mut member.is_written);
                 if entry.is_asleep() {
                     row.failure = None;
-                    row.is_count_due |= is_written && !found.pending.is_empty();
+                    let may_change = !found.pending.is_empty() || row.source_problem.is_some();
+                    row.is_count_due |= is_written && may_change;
                 }
             }
             // The check could not tell, so assume that there is work. A member with outdated

@@ -78,7 +78,8 @@ impl Health {
         let reasons = merge_reasons(reasons);
         let failing = Vec::from_iter(reasons.iter().filter_map(|one| one.sink.clone()));
         let mut warnings = Vec::from_iter(running.progress.borrow().error.clone());
-        warnings.extend_from_slice(attention.unwrap_or(&running.attention.borrow()));
+        let known = running.attention.borrow().clone();
+        warnings.extend_from_slice(attention.or(known.as_deref()).unwrap_or_default());
         let setups = running.setups.borrow().clone();
         warnings.extend(progress.iter().flat_map(|it| it.find_warnings(config, &failing, &setups)));
         // Leases and checkpoints in memory may predate this relay's start.
@@ -135,7 +136,9 @@ pub(crate) async fn watch_source(running: RunningRelay, idle_poll: Duration) {
         took = began.elapsed().min(STALL_AFTER / 4);
         // What shows only once is a passing state, such as a slot that is being created.
         let lasting = found.iter().filter(|one| before.iter().any(|old| old.code == one.code));
-        running.attention.send_replace(lasting.cloned().collect());
+        if found.is_empty() || !before.is_empty() {
+            running.attention.send_replace(Some(lasting.cloned().collect()));
+        }
         before = found;
     }
 }
