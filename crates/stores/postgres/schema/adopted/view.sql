@@ -60,33 +60,37 @@ $body$;
 
 -- Returns the condition under which the view shows the row `u` with the event `r`, whose UUID is
 -- `id`. A row can be in both tables, as after a reload of the table or a move to another partition,
--- and can be kept twice. The view shows it once. OFFSET 0 keeps each search an index lookup.
+-- and can be kept twice. The view shows it once.
+--
+-- Each search must stay a lookup by the number, also in a plan that was made for an empty table.
+-- OFFSET 0 prevents a join, and IS TRUE a scan by ctid. The range with its ORDER BY prevents a scan
+-- of the whole index that begins with xid.
 CREATE OR REPLACE FUNCTION {schema}.format_single_row(a {schema}.adopted, id text) RETURNS text
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     adoption ALIAS FOR $1;
     source   pg_catalog.regclass := ({schema}.find_adopted(adoption.outbox)).source;
-    twin     pg_catalog.text := format('EXISTS (SELECT FROM %I.%I AS t WHERE t.seq = u.seq',
-        {schema_text}, adoption.outbox || '_kept');
+    twin     pg_catalog.text := format('EXISTS (SELECT FROM %I.%I AS t'
+        ' WHERE t.seq BETWEEN u.seq AND u.seq', {schema_text}, adoption.outbox || '_kept');
     same_id  pg_catalog.text := format('(t.id_number IS NOT NULL OR t.unmapped IS NOT NULL'
         ' OR t.id IS NOT DISTINCT FROM %s)', id);
 BEGIN
     IF (SELECT c.relkind = 'p' FROM pg_class AS c WHERE c.oid = source) THEN
         -- The UPDATE that moves a row may also change its event, so the last version counts.
-        RETURN format('(NOT u.is_kept OR NOT %s AND t.ctid > u.ctid AND %s OFFSET 0)'
-            ' AND NOT EXISTS (SELECT FROM %s AS o, %I.%I(o.*) AS t WHERE t.seq = u.seq'
-            ' AND t.id IS NOT DISTINCT FROM %s OFFSET 0))', twin, same_id, source, {schema_text},
-            adoption.outbox || '_row', id);
+        RETURN format('(NOT u.is_kept OR NOT %s AND (t.ctid > u.ctid) IS TRUE AND %s'
+            ' ORDER BY t.seq OFFSET 0) AND NOT EXISTS (SELECT FROM %s AS o, %I.%I(o.*) AS t'
+            ' WHERE t.seq = u.seq AND t.id IS NOT DISTINCT FROM %s OFFSET 0))', twin, same_id,
+            source, {schema_text}, adoption.outbox || '_row', id);
     END IF;
-    twin := twin || ' AND (NOT u.is_kept OR t.ctid < u.ctid)';
+    twin := twin || ' AND (NOT u.is_kept OR t.ctid < u.ctid) IS TRUE';
     IF adoption.columns THEN
         RETURN format('NOT %s AND t.xid = u.xid OFFSET 0)', twin);
     END IF;
     -- Without a transaction id, only the content tells a copy from a number that was used twice.
     -- CASE avoids reading the payload of a row that has its number alone.
-    RETURN format('CASE WHEN %1$s OFFSET 0) THEN NOT %1$s AND %2$s AND (t.created_at, t.key,'
-        ' t.payload) IS NOT DISTINCT FROM (r.created_at, r.key, r.payload) OFFSET 0) ELSE true END',
-        twin, same_id);
+    RETURN format('CASE WHEN %1$s ORDER BY t.seq OFFSET 0) THEN NOT %1$s AND %2$s'
+        ' AND (t.created_at, t.key, t.payload) IS NOT DISTINCT FROM'
+        ' (r.created_at, r.key, r.payload) ORDER BY t.seq OFFSET 0) ELSE true END', twin, same_id);
 END
 $body$;
 

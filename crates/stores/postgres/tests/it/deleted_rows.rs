@@ -326,9 +326,15 @@ async fn a_batch_reads_only_its_own_rows(version: Version) {
             .await;
         let touched = "SELECT sum(pg_stat_get_xact_tuples_returned(oid))::bigint FROM pg_class
             WHERE relname ~ '^box(_kept|_1)?($|_.*(idx|pkey)$)'";
+        // An index that is scanned whole returns few rows, and shows only in its pages.
+        let pages = "SELECT sum(pg_stat_get_xact_blocks_fetched(oid))::bigint FROM pg_class
+            WHERE relname ~ '^box_kept_.*idx$'";
+        let pages_before: i64 = query_value(&table.app, pages).await;
         let before: i64 = query_value(&table.app, touched).await;
         assert_eq!(query_value::<i64>(&table.app, read).await, 100);
         let touched = query_value::<i64>(&table.app, touched).await - before;
         assert!((100..500).contains(&touched), "{touched}");
+        let pages = query_value::<i64>(&table.app, pages).await - pages_before;
+        assert!((100..400).contains(&pages), "{pages}");
     }
 }
