@@ -324,6 +324,11 @@ impl DeliveryTracker {
         self.delivered.baseline = self.candidates.pop();
     }
 
+    /// Returns whether a catch-up has begun, and no checkpoint has reached its end.
+    pub(crate) fn is_catching_up(&self) -> bool {
+        self.catch_up.is_some()
+    }
+
     /// Offers a snapshot that becomes the baseline when the checkpoint reaches its LSN. A newer
     /// baseline keeps `complete_xids` small, and lets retention delete more rows.
     ///

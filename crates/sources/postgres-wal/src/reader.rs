@@ -380,8 +380,12 @@ impl WalReader {
     }
 
     /// Passes the replication session's newest database snapshot to the `DeliveryTracker`, as a
-    /// candidate for the next baseline.
+    /// candidate for the next baseline. The tracker ignores it until a catch-up is checkpointed,
+    /// and an idle outbox gets no later one, so the candidate waits until then.
     fn offer_baseline(&mut self) {
+        if self.tracker.lock().is_catching_up() {
+            return;
+        }
         if let Some((number, baseline)) = self.wal.hub.candidate_after(self.last_candidate) {
             self.last_candidate = number;
             self.tracker.lock().offer_baseline(Arc::unwrap_or_clone(baseline));
