@@ -202,7 +202,8 @@ fn a_dropped_key_and_a_recreated_table_raise_alerts_and_fail_the_checks() {
     let (_relay, admin, monitor) = start_watched(&home);
     monitor.wait_for("postrider_snapshot_tables == 0");
 
-    run("ALTER TABLE kept DROP CONSTRAINT kept_pkey; DROP TABLE item; CREATE TABLE item (id int)");
+    run("ALTER TABLE kept DROP CONSTRAINT kept_pkey");
+    run("DROP TABLE item; CREATE TABLE item (id int PRIMARY KEY)");
     monitor.wait_for_alert("PostriderWritesBlocked");
     monitor.wait_for_alert("PostriderTablesNotCaptured");
     let (code, reasons) = send_http(admin, "GET /readyz", "");
