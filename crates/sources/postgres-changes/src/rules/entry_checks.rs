@@ -94,7 +94,13 @@ impl RuleContext<'_> {
     /// they are stored already.
     pub(crate) async fn plan_store(&self) -> Result<Vec<String>> {
         let stored = stored_rules::find(self).await?;
-        let protected = self.check_rules(stored.as_deref(), &BTreeSet::new()).await?.protected;
+        let mut protected = self.check_rules(stored.as_deref(), &BTreeSet::new()).await?.protected;
+        protected.ever = stored.as_ref().map(|old| old.protected.ever.clone()).unwrap_or_default();
+        for entry in &self.rules.0 {
+            for column in entry.hide.iter().chain(&entry.hash) {
+                protected.ever.entry(entry.name.clone()).or_default().insert(column.clone());
+            }
+        }
         let rules = stored_rules::describe_rules(self.rules, &self.exclude, self.config.strict);
         if stored.is_some_and(|stored| stored.rules == rules && stored.protected == protected) {
             return Ok(Vec::new());

@@ -20,7 +20,7 @@ use crate::catalog::history;
 use crate::codes;
 use crate::config::{TableConfig, TableConfigs};
 use crate::rules::matching::{find_entry, find_former_exclusion, keep_protection};
-use crate::rules::{OPERATIONS, is_any_like};
+use crate::rules::{OPERATIONS, is_any_like, is_like};
 use crate::shared::RuleContext;
 
 /// Reads the version of the stored `[[source.table]]` rules, and their text unless the version is
@@ -67,6 +67,10 @@ pub(crate) struct ProtectedColumns {
     /// finds the rule after the table is renamed, and for changes from before a rename.
     #[serde(default)]
     pub(crate) names: BTreeMap<u32, String>,
+    /// For each `[[source.table]]` rule's name, all columns that the rule has ever had in `hide` or
+    /// `hash`.
+    #[serde(default)]
+    pub(crate) ever: BTreeMap<String, BTreeSet<String>>,
 }
 
 pub(crate) struct StoredRules {
@@ -271,6 +275,15 @@ impl StoredRules {
         let is_extra = |word: &&&str| own.has_operation(word) && !stored.has_operation(word);
         let operation = OPERATIONS.iter().find(is_extra).map(|word| format!("each {word}"));
         own.find_excess(&stored, key).or(operation)
+    }
+
+    /// Returns the names that any `[[source.table]]` rule for a table has ever had in `hide` or
+    /// `hash`.
+    pub(crate) fn list_ever_protected(&self, names: &TableNames) -> BTreeSet<String> {
+        let is_own =
+            |entry: &str| names.own.iter().chain(&names.parents).any(|name| is_like(entry, name));
+        let own = self.protected.ever.iter().filter(|(entry, _)| is_own(entry));
+        own.flat_map(|(_, columns)| columns).cloned().collect()
     }
 
     /// Returns the name under which a `[[source.table]]` rule protects the table, from

@@ -29,9 +29,10 @@ use crate::rules::guard::{EntryUse, RuleView};
 use crate::rules::stored_rules::TableNames;
 use crate::session::output::Output;
 use crate::shared::{Progress, SharedState};
+use crate::table::former_columns::TablePast;
 use crate::table::names::fill_topic;
 use crate::table::topics::{TableTopic, TopicOwners};
-use crate::table::{Table, TablePast, to_relation};
+use crate::table::{Table, to_relation};
 pub(super) use approved::Omission;
 use approved::Sightings;
 
@@ -303,10 +304,16 @@ impl TableBuilder {
     ) -> TablePast {
         let mut schema = states.get(&id).and_then(|state| state.schema.clone());
         let stored = self.shared.stored_rules();
-        let mut protected = stored.map(|it| it.list_protected(self.system, id)).unwrap_or_default();
-        protected.extend(history.past.protected.iter().cloned());
-        if !protected.is_empty() {
-            schema.get_or_insert_default().numbers.extend(protected);
+        let mut protected = BTreeSet::new();
+        if !history.past.protected.is_empty() {
+            schema.get_or_insert_default().numbers.extend(history.past.protected.iter().cloned());
+        }
+        if let Some(stored) = stored {
+            let numbers = stored.list_protected(self.system, id);
+            if !numbers.is_empty() {
+                schema.get_or_insert_default().numbers.extend(numbers);
+            }
+            protected = stored.list_ever_protected(names);
         }
         let own = states.get(&id).and_then(|state| state.metadata.as_ref());
         let mut all = states.values().filter_map(|state| state.metadata.as_ref());
@@ -314,7 +321,7 @@ impl TableBuilder {
         let columns = own.iter().flat_map(|own| &own.columns);
         let columns = columns.map(|(number, column)| (*number, column.name.clone())).collect();
         let key = seen.map(|seen| seen.key.clone()).unwrap_or_default();
-        TablePast { schema, key, columns }
+        TablePast { schema, protected, key, columns }
     }
 
     /// Builds a table as the catalog describes it. Returns `None` if no `[[source.table]]` rule

@@ -9,11 +9,12 @@ use postrider_postgres_replication::pgoutput::{Column, Relation};
 use sha2::Sha256;
 use tokio_postgres::types::Type;
 
+use super::former_columns::TablePast;
 use super::key_form::choose_key_order;
 use super::names::{fill, fill_topic, name_member};
 use super::op::OP_WORDS;
 use super::row_key::{KeyChoice, KeyTraits, list_declared};
-use super::{Table, TableColumn, TablePast, Visibility, renames};
+use super::{Table, TableColumn, Visibility, renames};
 use crate::catalog::TableInfo;
 use crate::config::{ChangesConfig, Envelope, TableConfig};
 use crate::edition::{Edition, format_fingerprint};
@@ -123,7 +124,7 @@ fn decide_schema(
 
     // 2. Choose the key. For a dropped table, the key of the last poll serves: the catalog has no
     //    key for it, and with a full replica identity the log names none.
-    let previous = match previous.filter(|schema| !schema.columns.is_empty()) {
+    let previous = match past.find_sent() {
         Some(sent) => &sent.key[..],
         None if current.is_none() => &past.key,
         None => &[],
@@ -132,7 +133,10 @@ fn decide_schema(
     let choice = KeyChoice { relation, current, rule, previous, maybe_renamed, config, edition };
     schema.key = choice.choose()?;
 
-    // 3. List what is sent, and what is protected.
+    // 3. Hide the columns that are gone and may have been protected. That spares the key.
+    past.hide_gone_columns(&mut schema, relation, current, rule);
+
+    // 4. List what is sent, and what is protected.
     for column in &relation.columns {
         let name = &column.name;
         if rule.is_protected(name) || schema.maybe_renamed.contains(name) {

@@ -8,6 +8,7 @@
 
 mod build;
 mod debezium;
+pub(crate) mod former_columns;
 mod json;
 pub(crate) mod key_form;
 pub(crate) mod names;
@@ -46,16 +47,6 @@ pub(crate) struct TableColumn {
     pub(crate) type_name: String,
     pub(crate) visibility: Visibility,
     pub(crate) is_key: bool,
-}
-
-/// What is known of a table's earlier columns and key.
-pub(crate) struct TablePast {
-    /// The schema that was last sent. It has no columns if only `init` has seen the table.
-    pub(crate) schema: Option<TableSchema>,
-    /// The table's key at the last catalog poll, or else the key of a table of the same name.
-    pub(crate) key: Vec<String>,
-    /// The number and name of each column at the last catalog poll.
-    pub(crate) columns: Vec<(i16, String)>,
 }
 
 /// Everything that is needed to turn a table's rows into events.

@@ -73,6 +73,6 @@ fn find_name(present: &[ColumnInfo], number: i16) -> Option<&String> {
     present.iter().find(|column| column.number == number).map(|column| &column.name)
 }
 
-fn has_column(relation: &Relation, name: &str) -> bool {
+pub(super) fn has_column(relation: &Relation, name: &str) -> bool {
     relation.columns.iter().any(|column| column.name == name)
 }

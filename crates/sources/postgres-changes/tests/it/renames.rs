@@ -51,6 +51,19 @@ async fn a_column_that_is_sent_after_a_correction_reaches_the_copy() {
 }
 
 #[tokio::test]
+async fn a_dropped_column_stays_hidden_in_a_backlog_when_the_file_no_longer_protects_anything() {
+    let fixture = Fixture::with(Options::new(Version::V15), CLIENT).await;
+    let mut consumer = fixture.start(configure(protect("public.client"))).await;
+    consumer.finish_snapshots().await;
+    consumer.kill();
+    fixture.sql.run("INSERT INTO client VALUES (1, 'secret')").await;
+    fixture.sql.run("ALTER TABLE client DROP password").await;
+    consumer.source = fixture.open(configure([TableConfig::new("public.client")])).await;
+    consumer.source.prepare().await.unwrap();
+    assert_eq!(consumer.take(1).await[0]["after"], json!({"id": 1}));
+}
+
+#[tokio::test]
 async fn a_reload_refuses_a_typo_in_a_filter_or_in_exclude() {
     let fixture = Fixture::with(Options::new(Version::V15), CLIENT).await;
     let all = || TableConfig::new("public.*");

@@ -9,8 +9,6 @@
 //! of an unapproved column that a sink has left out, nor where the row itself shows that another
 //! column may have taken the name. The key's names are always trusted.
 
-use std::collections::BTreeSet;
-
 use super::{Approval, Approvals, Change, Decision};
 use crate::rules::past::Column;
 
@@ -21,8 +19,6 @@ pub(crate) struct DroppedTable<'a> {
     pub(crate) key: &'a [String],
     /// The table's columns at the sink's last poll of the catalog.
     pub(crate) seen: &'a [Column],
-    /// The columns that must not be sent in clear text, including those that the table had lost.
-    pub(crate) protected: BTreeSet<i16>,
 }
 
 /// Selects the wanted names that are approved.
@@ -42,7 +38,7 @@ pub(crate) fn decide_dropped(
             let is_refused = |it: &Column| it.1 == name && relevant.find(it.0).is_none();
             let is_key = table.key.contains(&column.1);
             if change.wanted.contains(&name)
-                && (change.hashed.contains(&name) || !table.protected.contains(&column.0))
+                && (change.hashed.contains(&name) || !approvals.list_hashed().contains(&column.0))
                 && relevant.allows(column.0, &change.attributes[index])
                 && !approvals.refused.iter().any(is_refused)
                 && (is_key || !may_be_taken(approval, column, (change, index), table.seen))

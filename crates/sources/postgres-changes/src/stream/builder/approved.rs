@@ -19,7 +19,8 @@ use crate::rules::approval::{
     self, Approval, Approvals, Change, Decision, DroppedTable, PresentTable, opening,
 };
 use crate::rules::past::Column;
-use crate::table::{Table, TablePast, Visibility};
+use crate::table::former_columns::TablePast;
+use crate::table::{Table, Visibility};
 
 /// Lists the columns of table `$1`, with the versions of their catalog rows and the log's end. The
 /// boolean says whether a row is older than the `catalog_xmin` of slot `$2`. Every change that the
@@ -75,10 +76,7 @@ impl TableBuilder {
             (_, Some((info, filter))) if filter.is_displaced(info) => Decision::default(),
             (Some(present), _) => approval::decide(&approvals, &change, present),
             (None, _) => {
-                let protected = &list_once_protected(past) - &approvals.list_numbers();
-                let protected = &protected | &approvals.list_hashed();
-                let dropped =
-                    DroppedTable { key: &table.schema.key, seen: &past.columns, protected };
+                let dropped = DroppedTable { key: &table.schema.key, seen: &past.columns };
                 approval::decide_dropped(&approvals, &change, &dropped)
             }
         };
@@ -230,15 +228,11 @@ impl TableBuilder {
     }
 }
 
-/// Returns the numbers of the columns that were ever hidden or hashed.
-fn list_once_protected(past: &TablePast) -> BTreeSet<i16> {
-    past.schema.iter().flat_map(|schema| &schema.numbers).map(|(number, _)| *number).collect()
-}
-
 /// Returns the numbers of the columns that a snapshot would hide or hash, and of the dropped
 /// columns that were ever hidden or hashed.
 fn list_protected(table: &Table, info: &TableInfo, past: &TablePast) -> BTreeSet<i16> {
-    let mut protected = list_once_protected(past);
+    let ever = past.schema.iter().flat_map(|schema| &schema.numbers);
+    let mut protected = BTreeSet::from_iter(ever.map(|(number, _)| *number));
     let published = info.columns.iter().filter(|one| one.is_published).map(|one| &one.name);
     // A guess from the row's names holds for a snapshot only if the table still has those names.
     let has_same_names = published.eq(table.columns.iter().map(|one| &one.name));
