@@ -281,8 +281,7 @@ impl Approvals {
         if let Some(old) = self.latest() {
             // A name is new only once, so a file that is rolled back and forward approves nothing.
             new.named.iter_mut().for_each(|all| all.extend(old.named.iter().flatten().cloned()));
-            let filters = new.filter.as_ref().zip(old.filter.as_ref());
-            let has_other_rows = filters.is_some_and(|(new, old)| new.replaces_column_of(old));
+            let has_other_rows = new.filter.as_ref().is_some_and(|it| self.is_filter_replaced(it));
             for column in &new.columns {
                 let is_kept = new.continues(old, column) && !has_other_rows;
                 if let Some(start) = if is_kept { old.starts.get(&column.0) } else { Some(&at) } {

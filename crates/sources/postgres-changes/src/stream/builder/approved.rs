@@ -75,6 +75,8 @@ impl TableBuilder {
             // Nobody has approved the rows that another column would select.
             (_, Some((info, filter))) if filter.is_displaced(info) => Decision::default(),
             (Some(present), _) => approval::decide(&approvals, &change, present),
+            // No `init` withdraws a dropped table's approval when its entry is removed.
+            (None, _) if approvals.has_lost_filter(&table.rule) => Decision::default(),
             (None, _) => {
                 let dropped = DroppedTable { key: &table.schema.key, seen: &past.columns };
                 approval::decide_dropped(&approvals, &change, &dropped)
@@ -90,8 +92,10 @@ impl TableBuilder {
             let table = Some(Arc::new(table));
             return Ok(BuiltTable { table, valid_until, ..BuiltTable::default() });
         }
-        if let (Origin::Log { .. }, Some(present)) = (origin, &present) {
+        if let Some(present) = &present {
             self.record_refused(table.id, &present.list_unapproved(&approvals), &approvals).await?;
+        }
+        if let (Origin::Log { .. }, Some(_)) = (origin, &present) {
             self.log_left_out(&table, &approved);
         }
         let (table, omission) = if !table.schema.key.iter().all(|name| approved.contains(name)) {

@@ -43,3 +43,50 @@ async fn a_table_whose_filter_column_is_replaced_waits_until_it_is_approved() {
     approve_all(&consumer.source).await;
     expect_no_leak(&mut consumer, "4", "PRIVATE").await;
 }
+
+const DOCUMENTS: &str = "CREATE TABLE doc (id int PRIMARY KEY, private bool, body text);
+    ALTER TABLE doc REPLICA IDENTITY FULL;
+    INSERT INTO doc VALUES (1, false, 'open'), (2, true, 'PRIVATE')";
+
+#[tokio::test]
+async fn a_filter_that_moves_to_a_new_column_does_not_judge_the_changes_of_the_backfill() {
+    let filter = |text| configure([TableConfig::new("public.doc").filter(text)]);
+    for end in ["ALTER TABLE doc DROP private", "SELECT"] {
+        let (fixture, mut consumer) = start(DOCUMENTS, filter("NOT private")).await;
+        consumer.kill();
+        fixture.sql.run("ALTER TABLE doc ADD visibility text NOT NULL DEFAULT 'public'").await;
+        consumer.source.prepare().await.unwrap();
+        fixture.sql.run("UPDATE doc SET visibility = 'private' WHERE private").await;
+        fixture.sql.run(end).await;
+        consumer.source.replace_tables(filter("visibility = 'public'").tables).await.unwrap();
+        consumer.source.prepare().await.unwrap();
+        fixture.sql.run("INSERT INTO doc (id, body) VALUES (3, 'open')").await;
+        expect_no_leak(&mut consumer, "3", "PRIVATE").await;
+        expect_no_leak(&mut consumer, "1", "PRIVATE").await;
+    }
+}
+
+#[tokio::test]
+async fn a_filter_that_gains_a_new_column_costs_no_change() {
+    let filter = |text| configure([TableConfig::new("public.doc").filter(text)]);
+    let (fixture, mut consumer) = start(DOCUMENTS, filter("NOT private")).await;
+    consumer.kill();
+    fixture.sql.run("ALTER TABLE doc ADD rank int DEFAULT 1").await;
+    fixture.sql.run("UPDATE doc SET body = 'edited'").await;
+    consumer.source.replace_tables(filter("NOT private AND rank > 0").tables).await.unwrap();
+    assert_eq!(consumer.take_ops(1).await, ["update 1"]);
+}
+
+#[tokio::test]
+async fn a_pattern_does_not_send_the_filtered_rows_of_a_dropped_table() {
+    let pattern = || TableConfig::new("public.*").hide(texts(&["password"]));
+    let entry = TableConfig::new("public.doc").filter("NOT private");
+    let tables = format!("{DOCUMENTS}; {PERSON}");
+    let (fixture, mut consumer) = start(&tables, configure([entry, pattern()])).await;
+    consumer.kill();
+    fixture.sql.run("INSERT INTO doc VALUES (3, true, 'PRIVATE'); DROP TABLE doc").await;
+    consumer.source = fixture.open(configure([pattern()])).await;
+    consumer.source.prepare().await.unwrap();
+    fixture.sql.run("INSERT INTO person VALUES (4)").await;
+    expect_no_leak(&mut consumer, "4", "PRIVATE").await;
+}
