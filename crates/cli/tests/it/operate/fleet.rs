@@ -120,6 +120,9 @@ fn a_problem_of_a_members_database_shows_until_it_is_cured_also_in_its_sleep() {
     home.postrider(&["init"]).expect(0);
     let functions = "EXECUTE ON ALL FUNCTIONS IN SCHEMA postrider";
     server.psql("open", &format!("GRANT {functions} TO PUBLIC")).expect("granted");
+    for name in ["open", "sound"] {
+        server.psql(name, "SELECT postrider.append('k', 't', 'T', '1'::json)").expect("appended");
+    }
     let relay = Relay::start(&home);
     let url = format!("http://{}", relay.address);
     let expect_checks = |code| {
