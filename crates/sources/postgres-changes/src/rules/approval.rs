@@ -56,7 +56,8 @@ pub(crate) use withdrawal::withdraw_approvals;
 
 /// The log does not announce an approval. So a sink leaves a column out for at most this long
 /// before it reads the approvals again, and `init` waits this long after it has stored them. Every
-/// transaction that commits after `init` has returned is thus sent with the new columns.
+/// transaction that commits after `init` has returned is thus sent with the new columns. A table
+/// whose key awaited the approval is the exception: its rows arrive in a snapshot.
 pub(crate) const REFUSAL_TTL: Duration = Duration::from_millis(500);
 
 /// A change, as far as the log describes it.
