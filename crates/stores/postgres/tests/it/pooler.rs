@@ -152,6 +152,8 @@ async fn time_is_bounded_behind_a_pooler() {
 }
 
 async fn check_statement_timeout(options: PostgresConfig) {
+    // Creating the tables can take longer than the limit.
+    drop(PostgresStore::open(options.clone()).await.expect("open"));
     let limit = Duration::from_millis(1_500);
     let store = PostgresStore::open(options.statement_timeout(limit)).await.expect("open");
     let begun = Instant::now();
