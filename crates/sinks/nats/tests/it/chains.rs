@@ -5,8 +5,9 @@
 use std::time::Duration;
 
 use async_nats::jetstream::{Context, stream};
-use postrider_core::{ErrorKind, Outcome, Record, Sink};
+use postrider_core::{ErrorKind, Notice, Outcome, Record, Sink};
 use postrider_servers::nats::{Nats as Server, RELEASES, Version};
+use postrider_servers::wait::Wait;
 use postrider_sink_nats::{Nats, NatsConfig};
 use serde_json::{Value, json};
 
@@ -202,7 +203,15 @@ async fn batches_keep_the_order_when_their_leader_is_killed() {
     let leader: usize = leader.expect("a leader")[1..].parse().expect("a node's number");
     let survivor = &servers[(leader + 1) % 3];
     let context = connect_admin(&survivor.url()).await;
-    let sink = sink(&configure(survivor).timeout(Duration::from_secs(2)));
+    // A sink that could not reach a starting server in time sends no batches for a minute.
+    let wait = Wait::new("a sink that sends batches", Duration::from_secs(90));
+    let sink = loop {
+        let sink = sink(&configure(survivor).timeout(Duration::from_secs(2)));
+        if sink.examine().await.is_ok_and(|notices| !notices.iter().any(is_about_pipelining)) {
+            break sink;
+        }
+        wait.pause_async().await.expect("in time");
+    };
     let chain = build_chain("a", 300);
     assert_eq!(send(&sink, &chain[..100]).await, "c".repeat(100));
     let kill = async { servers[leader].kill().expect("killed") };
@@ -211,7 +220,9 @@ async fn batches_keep_the_order_when_their_leader_is_killed() {
     wait_until("all events are stored", is_stored).await;
     wait_until("the API answers", async || context.get_stream(STREAM).await.is_ok()).await;
     assert_stored(&context, &chain).await;
-    assert!(count_with_header(&context, BATCH_ID).await >= 100);
+    // A message that cannot be fetched during the election is not counted.
+    let has_batches = async || count_with_header(&context, BATCH_ID).await >= 100;
+    wait_until("the first hundred events are found in batches", has_batches).await;
 }
 
 /// Mirrors and sources copy a chain from its middle, and another stream gets what is republished.
@@ -320,8 +331,11 @@ async fn check_full_account(version: Version) {
 
 /// Returns whether the doctor says that a busy key sends one event at a time.
 async fn is_reported_slow(sink: &Nats) -> bool {
-    let notices = sink.examine().await.expect("the stream is there");
-    notices.iter().any(|notice| notice.code_id() == Some("nats.pipelining"))
+    sink.examine().await.expect("the stream is there").iter().any(is_about_pipelining)
+}
+
+fn is_about_pipelining(notice: &Notice) -> bool {
+    notice.code_id() == Some("nats.pipelining")
 }
 
 fn is_at_least(release: &str, least: [u32; 3]) -> bool {
