@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Approval, Approvals};
+use super::Approvals;
 use crate::catalog::TableInfo;
 use crate::config::TableConfig;
 use crate::filter::may_name;
@@ -38,19 +38,14 @@ impl Approvals {
         approved.is_some_and(|it| it.entry != rule.name) && self.find_filter(rule).is_none()
     }
 
-    /// Returns whether `new` replaces a column of the approved filter, by one of the same name or
-    /// by one that was added since. In older changes, that column may still have its default, so
-    /// it does not tell which rows are private.
+    /// Returns whether `new` replaces a column of the approved filter by another. Older changes may
+    /// be from before that column's backfill, so it does not tell which of their rows are private.
     pub(super) fn is_filter_replaced(&self, new: &ApprovedFilter) -> bool {
         let Some(old) = self.latest().and_then(|it| it.filter.as_ref()) else { return false };
-        let has_old = |it: &&Approval| it.filter.as_ref().is_some_and(|it| it.hash == old.hash);
-        let first = self.all.iter().rev().map(|(_, it)| it).take_while(has_old).last();
-        let is_added = |number: &i16| first.is_some_and(|it| it.is_older_than(*number));
-        let is_left = |number: &i16| new.find_name(*number).is_none();
         if new.hash == old.hash {
             old.columns.iter().any(|(name, number)| new.columns.get(name) != Some(number))
         } else {
-            old.columns.values().any(is_left) && new.columns.values().any(is_added)
+            old.has_column_beyond(new) && new.has_column_beyond(old)
         }
     }
 }
@@ -78,6 +73,10 @@ impl ApprovedFilter {
     pub(super) fn keep_columns(&mut self, old: Option<&Self>) {
         let same = old.filter(|old| old.hash == self.hash);
         self.columns.extend(same.into_iter().flat_map(|old| old.columns.clone()));
+    }
+
+    fn has_column_beyond(&self, other: &Self) -> bool {
+        self.columns.values().any(|number| other.find_name(*number).is_none())
     }
 
     pub(super) fn find_name(&self, number: i16) -> Option<&String> {

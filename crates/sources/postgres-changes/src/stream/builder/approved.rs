@@ -95,7 +95,7 @@ impl TableBuilder {
         if let Some(present) = &present {
             self.record_refused(table.id, &present.list_unapproved(&approvals), &approvals).await?;
         }
-        if let (Origin::Log { .. }, Some(_)) = (origin, &present) {
+        if matches!(origin, Origin::Log { .. }) {
             self.log_left_out(&table, &approved);
         }
         let (table, omission) = if !table.schema.key.iter().all(|name| approved.contains(name)) {

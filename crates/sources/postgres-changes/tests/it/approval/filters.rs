@@ -67,6 +67,20 @@ async fn a_filter_that_moves_to_a_new_column_does_not_judge_the_changes_of_the_b
 }
 
 #[tokio::test]
+async fn a_filter_that_moves_to_an_older_column_does_not_judge_the_backfill_either() {
+    let filter = |text| configure([TableConfig::new("public.doc").filter(text)]);
+    let tables = format!("{DOCUMENTS}; ALTER TABLE doc ADD visibility text DEFAULT 'public'");
+    let (fixture, mut consumer) = start(&tables, filter("NOT private")).await;
+    consumer.kill();
+    fixture.sql.run("UPDATE doc SET visibility = 'private' WHERE private").await;
+    consumer.source.replace_tables(filter("visibility = 'public'").tables).await.unwrap();
+    consumer.source.prepare().await.unwrap();
+    fixture.sql.run("INSERT INTO doc (id, body) VALUES (3, 'open')").await;
+    expect_no_leak(&mut consumer, "3", "PRIVATE").await;
+    expect_no_leak(&mut consumer, "1", "PRIVATE").await;
+}
+
+#[tokio::test]
 async fn a_filter_that_gains_a_new_column_costs_no_change() {
     let filter = |text| configure([TableConfig::new("public.doc").filter(text)]);
     let (fixture, mut consumer) = start(DOCUMENTS, filter("NOT private")).await;
