@@ -309,6 +309,18 @@ async fn a_truncate_saves_its_rows_in_one_statement() {
     assert_eq!(table.read().await, "1 2 3 4");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_truncate_saves_its_rows_one_by_one_if_that_statement_fails() {
+    let mut table = Adopted::create(Version::V15, true).await;
+    let refuse_several = "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN PERFORM 1 / (count(*) = 1)::int FROM added; RETURN NULL; END';
+        CREATE TRIGGER refuse AFTER INSERT ON postrider.box_kept REFERENCING NEW TABLE AS added
+            EXECUTE FUNCTION refuse()";
+    table.app.batch_execute(refuse_several).await.expect("created");
+    table.run("1; 2; 3; TRUNCATE box; 4").await;
+    assert_eq!((table.count_kept().await, &*table.read().await), (3, "1 2 3 4"));
+}
+
 async fn a_batch_reads_only_its_own_rows(version: Version) {
     for add_columns in [Some(true), Some(false), None] {
         let table = match add_columns {
