@@ -16,6 +16,7 @@ use crate::wal_support::*;
 
 on_both_versions! {
     a_catch_up_replaces_a_snapshot_whose_exporter_ended
+    a_baseline_from_during_a_catch_up_is_used_after_it
     the_servers_time_outs_end_no_connection
     rows_written_under_a_broken_publication_come_from_the_table
     the_slot_is_free_before_the_lease_is_released
@@ -39,6 +40,31 @@ async fn a_catch_up_replaces_a_snapshot_whose_exporter_ended(version: Version) {
     recorder.confirm_until("first", PATIENCE).await;
     cluster.append(&[("k", "second")]).await;
     recorder.verify(&session).await;
+}
+
+/// Retention deletes only what a baseline sees, and an idle outbox gets no further baseline.
+async fn a_baseline_from_during_a_catch_up_is_used_after_it(version: Version) {
+    let cluster = Cluster::new(version).await;
+    let session = cluster.connect().await;
+    session.batch_execute("CREATE TABLE other ()").await.expect("create");
+    cluster.append(&[("k", "first")]).await;
+    let mut recorder = RecordingConsumer::new(cluster.database.url());
+    recorder.read_until("first", PATIENCE).await;
+    cluster.append(&[("k", "second")]).await;
+    recorder.read_until("second", PATIENCE).await;
+    // The stream takes a baseline a second after an event. The reader finds it with its next chunk.
+    sleep(Duration::from_secs(3)).await;
+    let pass_log = "INSERT INTO other DEFAULT VALUES; SELECT pg_switch_wal()";
+    session.batch_execute(pass_log).await.expect("written");
+    while recorder.step(Duration::from_secs(1), 512).await {}
+    let wait = Wait::new("a baseline sees the last event", PATIENCE);
+    let seen = "SELECT coalesce(max(seq), 0) FROM postrider.wal_base";
+    while query_value::<i64>(&session, seen).await < 2 {
+        recorder.confirm_all().await;
+        session.batch_execute(pass_log).await.expect("written");
+        recorder.consume_for(Duration::from_secs(1)).await;
+        wait.pause_async().await.expect("in time");
+    }
 }
 
 async fn the_servers_time_outs_end_no_connection(version: Version) {
