@@ -15,8 +15,6 @@ use crate::shop::{
 const SCHEDULE_SECONDS: u32 = 30;
 
 /// Plays seconds of silence, light and heavy traffic and poison events, drawn from the seed.
-/// A relay that gets three poison events and no good one rightly suspects its sink, so good
-/// events for every relay take the place of the third.
 fn play_schedule(server: &Server, seed: usize) {
     let shop = Shop::create(server, &format!("shop_{seed}"), FEED);
     let endpoint = Endpoint::start(Arrivals::default());
@@ -25,18 +23,11 @@ fn play_schedule(server: &Server, seed: usize) {
     let relays = start_group(&shop, [sink.clone(), sink]);
     let leases = read_leases(&shop);
     shop.append(KEYS);
-    let mut poison_in_a_row = 0;
     for second in 0..SCHEDULE_SECONDS {
         let random = Sha256::digest(format!("{seed} {second}"));
         match random[0] % 10 {
-            0 | 1 if poison_in_a_row < 2 => {
-                shop.append_poison(second);
-                poison_in_a_row += 1;
-            }
-            0..=2 => {
-                shop.append(KEYS);
-                poison_in_a_row = 0;
-            }
+            0 | 1 => drop(shop.append_poison(second)),
+            2 => shop.append(KEYS),
             3..=6 => shop.append(1 + u32::from(random[1]) % 6),
             _ => {}
         }
