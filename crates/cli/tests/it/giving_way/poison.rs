@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use postrider_servers::postgres::Server;
 use sha2::{Digest, Sha256};
 
-use super::{KEYS, LIMIT, read_leases, start_group};
+use super::{KEYS, LIMIT, expect_flow, read_leases, start_group};
 use crate::harness::DEADLINE;
 use crate::shop::{
     Answer, Arrivals, Endpoint, FEED, Relay, SECOND, Shop, repeat_during, start_server, wait_until,
@@ -64,18 +64,70 @@ fn find_holder(shop: &Shop<'_>, relays: &[Relay], key: &str) -> usize {
     relays.iter().position(|relay| lease.contains(&relay.read_id())).expect("a holder")
 }
 
+/// Returns the relay that does not get the key `k1`, and the numbers of `N` poison keys that it gets.
+fn find_idle_keys<const N: usize>(
+    shop: &Shop<'_>,
+    relays: &[Relay; 2],
+    arrivals: &Arrivals,
+) -> (usize, [u32; N]) {
+    (0..16).for_each(|number| drop(shop.append_poison(number)));
+    shop.append(KEYS);
+    shop.expect_delivery(arrivals, LIMIT);
+    let idle = 1 - find_holder(shop, relays, "k1");
+    let is_idle = |number: &u32| find_holder(shop, relays, &format!("k{}", 1_000 + number)) == idle;
+    let mut numbers = (0..16).filter(is_idle);
+    (idle, std::array::from_fn(|_| numbers.next().expect("a key of the other relay")))
+}
+
 /// Appends a poison event to the relay that does not get the key `k1`, the only one with traffic.
 /// Returns the event's key.
 pub(crate) fn poison_the_idle_relay(shop: &Shop<'_>, relays: &[Relay; 2], at: &Endpoint) -> u32 {
-    shop.append(KEYS);
-    (0..16).for_each(|number| drop(shop.append_poison(number)));
-    shop.expect_delivery(&at.arrivals, LIMIT);
-    let busy = find_holder(shop, relays, "k1");
-    let is_idle = |number: &u32| find_holder(shop, relays, &format!("k{}", 1_000 + number)) != busy;
-    let number = (0..16).find(is_idle).expect("a key of the other relay");
+    let (_, [number]) = find_idle_keys(shop, relays, &at.arrivals);
     at.set_answer(Answer::RefusePoison(500));
     shop.append_poison(number);
     1_000 + number
+}
+
+#[test]
+#[ignore = "needs: postgres"]
+fn three_bad_events_move_no_lease_if_a_good_one_follows_soon() {
+    let server = start_server();
+    let shop = Shop::create(&server, "shop", FEED);
+    let endpoint = Endpoint::start(Arrivals::default());
+    let relays = start_group(&shop, [(); 2].map(|()| endpoint.describe_sink("billing")));
+    let (_, numbers) = find_idle_keys::<3>(&shop, &relays, &endpoint.arrivals);
+    let leases = read_leases(&shop);
+    endpoint.set_answer(Answer::RefusePoison(500));
+    let write = || shop.append(1);
+    repeat_during(write, || {
+        for number in numbers {
+            shop.append_poison(number);
+        }
+        // A relay with many failing events gives way sooner than this.
+        std::thread::sleep(15 * SECOND);
+        expect_flow(&shop, &endpoint.arrivals);
+    });
+    assert_eq!(read_leases(&shop), leases);
+    assert!(relays.iter().all(|one| one.is_ready() && !one.has_logged("relay_stepped_aside")));
+}
+
+#[test]
+#[ignore = "needs: postgres"]
+fn a_relay_with_a_refused_token_hands_over_with_only_three_events() {
+    let server = start_server();
+    let shop = Shop::create(&server, "shop", FEED);
+    let arrivals = Arrivals::default();
+    let endpoints = [(); 2].map(|()| Endpoint::start(arrivals.clone()));
+    let relays = start_group(&shop, endpoints.each_ref().map(|one| one.describe_sink("billing")));
+    let (idle, numbers) = find_idle_keys::<3>(&shop, &relays, &arrivals);
+    endpoints[idle].set_answer(Answer::Refuse(401));
+    for number in numbers {
+        shop.append_poison(number);
+    }
+    wait_until("it holds no partition", 2 * LIMIT, || relays[idle].count_partitions() == 0);
+    expect_flow(&shop, &arrivals);
+    assert!(relays[idle].has_logged("relay_stepped_aside"));
+    assert_eq!(shop.count_dead_letters(), 0);
 }
 
 #[test]

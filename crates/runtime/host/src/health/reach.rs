@@ -31,6 +31,11 @@ const SHORT_REST: Duration = Duration::from_secs(60);
 /// For how long a peer must neither confirm nor fail to count as idle. A peer that has events
 /// notices an outage within this time.
 const IDLE_AFTER: Duration = SUSPECT_AFTER.saturating_mul(2);
+/// How long a relay with only a [`FEW`] failing events waits for another one before it gives way.
+/// They may all be bad, and a needless handover costs a [`REST`]. The handover must still come
+/// before refused events are parked, which is after twice this time.
+const PATIENCE: Duration = Duration::from_secs(20);
+const FEW: u64 = 8;
 
 /// How well a relay reaches a sink, worst first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -135,6 +140,10 @@ struct Probe {
     failed_at: Option<Instant>,
     /// Since when this relay or a peer does not reach the sink.
     suspected_at: Option<Instant>,
+    /// Since when several events have failed here, with no confirmation between them.
+    several_failed_at: Option<Instant>,
+    /// Whether the relay still waits for an event that could show that the sink works.
+    is_patient: bool,
     rests_until: Option<Instant>,
     /// Whether an idle peer has got this relay's events, and has not shown a result yet.
     is_peer_trying: bool,
@@ -155,9 +164,16 @@ impl Probe {
         }
         if sink.published > published {
             self.confirmed_at = before;
+            self.several_failed_at = None;
             self.error = None;
             self.is_unproven = false;
         }
+        self.several_failed_at =
+            counts.is_sink_suspect.then(|| self.several_failed_at.unwrap_or(now));
+        self.is_patient = self.error.is_none()
+            && counts.is_proven
+            && sink.outstanding <= FEW
+            && self.several_failed_at.is_some_and(|at| now < at + PATIENCE);
         let is_waiting = sink.outstanding > 0 && sink.since_progress >= SUSPECT_AFTER;
         let is_refused =
             counts.is_sink_suspect && self.failed_at.is_some_and(|at| now < at + REFUSAL_TTL);
@@ -339,7 +355,7 @@ impl SinkProbes {
                 if counts.is_proven && !is_peer_idle {
                     status.record_confirmed_elsewhere(sink);
                 }
-            } else if failed_at >= outdone_at {
+            } else if failed_at >= outdone_at && !probe.is_patient {
                 tracing::warn!(
                     event = "relay_stepped_aside",
                     %sink, "another relay reaches this sink; handing all partitions over"
