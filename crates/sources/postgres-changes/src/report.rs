@@ -2,7 +2,7 @@
 //!
 //! Invariant: a report only reads, and needs no right beyond a relay's.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use postrider_core::store::Advice;
 use postrider_core::{ConsumerName, Error, ErrorKind, Notice, Result};
@@ -17,6 +17,7 @@ use crate::publication::comparison::Scope;
 use crate::publication::selection::{ChosenTable, UncapturedKind, UncapturedTable};
 use crate::rules::approval;
 use crate::rules::approval::opening::NamedTables;
+use crate::rules::past::Column;
 use crate::session::checkpoints;
 use crate::session::slot::{Gap, can_resume, can_take_snapshot};
 use crate::session::state::TableState;
@@ -82,6 +83,8 @@ pub struct SinkReport {
     pub stale_tables: Vec<StaleTable>,
     /// The names of the tables that the sink captures, or has captured.
     captured: BTreeSet<String>,
+    /// For each table, the columns that the sink has seen under a name in `hide` or `hash`.
+    protected: BTreeMap<u32, BTreeSet<Column>>,
     /// The changes that the sink has missed, if its slot can't resume at the checkpoint.
     gap: Option<Gap>,
     /// Whether the relay replaces missed changes by itself, with a snapshot.
@@ -207,6 +210,8 @@ async fn read_sink(
     let stale = stale.filter(|state| !state.stale.is_empty()).filter_map(|state| {
         Some(StaleTable { table: state.list_names().next()?.clone(), causes: state.stale.clone() })
     });
+    let schemas =
+        stored.tables.iter().filter_map(|(id, state)| Some((*id, state.schema.as_ref()?)));
     let missed_after = stored.position.filter(|position| !can_resume(&state, *position, system));
     let mode = shared.config.snapshot;
     Ok(SinkReport {
@@ -222,6 +227,7 @@ async fn read_sink(
         snapshots: snapshots.collect(),
         stale_tables: stale.collect(),
         captured: stored.tables.values().flat_map(TableState::list_names).cloned().collect(),
+        protected: schemas.map(|(id, schema)| (id, schema.numbers.clone())).collect(),
         consumer,
         slot,
     })
@@ -239,7 +245,8 @@ pub(crate) async fn advise(shared: &SharedState, report: &ChangesReport) -> Resu
             list.push(describe_stale(sink, stale));
         }
     }
-    advise_on_tables(shared, &mut advice).await.or_else(|error| note_error(error, &mut advice))?;
+    let on_tables = advise_on_tables(shared, &report.sinks, &mut advice).await;
+    on_tables.or_else(|error| note_error(error, &mut advice))?;
     advice.weaker.extend(advise_on_standby_names(shared.store.connections()).await?);
     let rows =
         shared.store.connections().query("check the server's settings", SETTINGS, &[]).await?;
@@ -334,7 +341,11 @@ fn advise_on_sink(sink: &SinkReport, attention: &mut Vec<Notice>) {
     }
 }
 
-async fn advise_on_tables(shared: &SharedState, advice: &mut Advice) -> Result<()> {
+async fn advise_on_tables(
+    shared: &SharedState,
+    sinks: &[SinkReport],
+    advice: &mut Advice,
+) -> Result<()> {
     publication::check(shared).await?;
     let rules = shared.rules();
     let selection = shared.with_rules(&rules).select(Scope::All).await?;
@@ -354,11 +365,9 @@ async fn advise_on_tables(shared: &SharedState, advice: &mut Advice) -> Result<(
         let info = &matched.info;
         let prefix = format!("table {:?}: ", info.name());
         let ChosenTable { rule, history, .. } = &matched.chosen;
-        for (number, former) in history.past.protected.iter().filter(|it| rule.hash.contains(&it.1))
-        {
-            let mut own = info.columns.iter().filter(|it| it.number == *number);
-            let renamed = own.find(|it| !rule.is_protected(&it.name) && !info.is_key(&it.name));
-            let notice = renamed.map(|column| approval::describe_renamed(former, &column.name));
+        let seen = sinks.iter().filter_map(|sink| sink.protected.get(&info.id)).flatten();
+        for former in BTreeSet::from_iter(seen.chain(&history.past.protected)) {
+            let notice = approval::describe_withheld(info, rule, &history.approvals, former);
             advice.attention.extend(notice.map(|notice| notice.prefixed(&prefix)));
         }
         advice.weaker.extend(rights::advise(info, rule, &matched.key));

@@ -48,7 +48,7 @@ use crate::publication::member::is_sent;
 use crate::rules::past::Column;
 pub(crate) use dropped::{DroppedTable, decide_dropped};
 pub(crate) use messages::{
-    VALUES_LEFT_OUT, describe, describe_renamed, describe_waiting, format_command,
+    VALUES_LEFT_OUT, describe, describe_waiting, describe_withheld, format_command,
 };
 use order::ColumnOrder;
 pub(crate) use record::{Approval, Approvals};

@@ -18,9 +18,15 @@ use super::reading::ChunkReader;
 use super::schedule::{Chunk, ChunkEffect};
 use super::sending::send_rows;
 use crate::envelope::{Encoder, EventOrigin, EventStamp, RowChange};
-use crate::session::state::SnapshotStep;
+use crate::session::state::{SnapshotStep, TableState};
 use crate::snapshot::chunk::ChunkRows;
 use crate::table::{Op, Table};
+
+/// Returns whether a snapshot sends a delete for each row that is gone. `find_deletes` sends none
+/// for a row that the consumer has under a former key.
+fn can_find_deletes(state: &TableState, table: &Table) -> bool {
+    table.rule.find_deletes && state.key_since.is_none()
+}
 
 impl Stream<'_> {
     pub(crate) fn has_snapshot_work(&self) -> bool {
@@ -232,9 +238,9 @@ impl Stream<'_> {
     /// Returns whether only a truncate can remove the rows whose delete was never published.
     fn needs_truncate(&self, table: &Table) -> bool {
         let state = self.tables.states.get(&table.id).filter(|state| state.needs_truncate);
+        let state = state.filter(|state| !can_find_deletes(state, table));
         state.and_then(|state| state.jobs.first()).is_some_and(|job| job.filter.is_none())
             && table.has_key()
-            && !table.rule.find_deletes
             && table.rule.has_operation(Op::Truncate.as_str())
     }
 
@@ -330,7 +336,7 @@ impl Stream<'_> {
             state.stale.clear();
             let rule = &table.rule;
             let keeps_deleted_rows = std::mem::take(&mut state.needs_truncate)
-                && !rule.find_deletes
+                && !can_find_deletes(state, table)
                 && rule.has_operation(Op::Delete.as_str())
                 && !rule.has_operation(Op::Truncate.as_str());
             if keeps_deleted_rows {

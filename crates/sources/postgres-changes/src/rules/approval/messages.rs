@@ -2,7 +2,11 @@
 
 use postrider_core::Notice;
 
+use super::Approvals;
+use crate::catalog::TableInfo;
 use crate::codes;
+use crate::config::TableConfig;
+use crate::rules::past::Column;
 
 /// Why a consumer's copy is outdated after a value could not be traced to an approved column.
 pub(crate) const VALUES_LEFT_OUT: &str = "values were left out for lack of an approval";
@@ -30,10 +34,32 @@ pub(crate) fn describe_waiting(table: &str, columns: &[String]) -> Notice {
     ))
 }
 
-/// Says that a hashed column is not sent under its new name. It continues a sentence about the
-/// table.
-pub(crate) fn describe_renamed(former: &str, name: &str) -> Notice {
-    let problem = format!("the hashed column {former:?} is now {name:?}, so it is not sent");
-    let remedy = "add its new name to `hash`, and run postrider init and postrider reload";
-    codes::TABLES_UNAPPROVED.notice(problem).with_remedy(remedy)
+/// Says that a column which a person has approved is not sent, because it has had a `former` name
+/// in `hide` or `hash`. It continues a sentence about the table.
+pub(crate) fn describe_withheld(
+    info: &TableInfo,
+    rule: &TableConfig,
+    approvals: &Approvals,
+    (number, former): &Column,
+) -> Option<Notice> {
+    let name = &info.columns.iter().find(|it| it.number == *number)?.name;
+    let was_approved =
+        || approvals.all.iter().any(|(_, one)| one.columns.contains(&(*number, name.clone())));
+    let (problem, remedy) = if rule.is_protected(name) || info.is_key(name) {
+        return None;
+    } else if rule.hash.contains(former) {
+        (
+            format!("the hashed column {former:?} is now {name:?}, so it is not sent"),
+            "add its new name to `hash`, and run postrider init and postrider reload",
+        )
+    } else if rule.hide.contains(former) && rule.columns.is_empty() && was_approved() {
+        (
+            format!("column {name:?} has had the hidden name {former:?}, so it is not sent"),
+            "add it to `hide`, or list it in `columns` with all others that may be sent, and run \
+             postrider init and postrider reload",
+        )
+    } else {
+        return None;
+    };
+    Some(codes::TABLES_UNAPPROVED.notice(problem).with_remedy(remedy))
 }

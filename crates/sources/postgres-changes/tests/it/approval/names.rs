@@ -4,6 +4,8 @@ use super::*;
 
 const TABLE: &str = "CREATE TABLE person (id int PRIMARY KEY, email text, note text)";
 const INSERT: &str = "INSERT INTO person VALUES (1, 'PRIVATE', 'public')";
+const SWAP: &str = "ALTER TABLE person RENAME email TO brief;
+    ALTER TABLE person RENAME note TO email; ALTER TABLE person RENAME brief TO note";
 
 fn configure_hashing(columns: &[&str]) -> ChangesConfig {
     let entry = TableConfig::new("public.person").hash(texts(columns));
@@ -23,12 +25,10 @@ async fn migrate(fixture: &Fixture, consumer: &mut TestConsumer, sql: &str, hash
 
 #[tokio::test]
 async fn a_hashed_value_is_not_sent_in_clear_text_when_a_public_column_takes_its_name() {
-    let swap = "ALTER TABLE person RENAME email TO brief; ALTER TABLE person RENAME note TO email;
-        ALTER TABLE person RENAME brief TO note";
     for (migration, hashed) in [
         ("ALTER TABLE person DROP email, ADD email text DEFAULT 'public'", &[][..]),
         ("ALTER TABLE person DROP email; ALTER TABLE person RENAME note TO email", &[]),
-        (swap, &["note"]),
+        (SWAP, &["note"]),
     ] {
         let fixture = Fixture::new(TABLE).await;
         let mut consumer = fixture.start(configure_hashing(&["email"])).await;
@@ -107,9 +107,12 @@ async fn a_public_value_that_is_hidden_for_its_former_name_arrives_in_a_snapshot
 #[tokio::test]
 async fn a_public_key_whose_name_goes_to_a_private_column_leaves_no_wrong_row_in_the_copy() {
     let entry = || TableConfig::new("public.person");
-    for later in [entry().hide(texts(&["id"])), entry().hash(texts(&["id"]))] {
+    let hashing = || entry().hash(texts(&["id"]));
+    for later in [entry().hide(texts(&["id"])), hashing(), hashing().find_deletes(true)] {
         let fixture = Fixture::new(&format!("{TABLE}; {INSERT}")).await;
-        let mut consumer = fixture.start(configure_hashing(&["email"])).await;
+        let mut config = configure_hashing(&["email"]);
+        config.tables.0[0].find_deletes = later.find_deletes;
+        let mut consumer = fixture.start(config).await;
         consumer.take(1).await;
         consumer.finish_snapshots().await;
         consumer.kill();
@@ -130,4 +133,38 @@ async fn a_public_key_whose_name_goes_to_a_private_column_leaves_no_wrong_row_in
         assert_eq!(events[1]["after"]["person_id"], 2);
         assert!(!events[1].to_string().contains("PRIVATE"), "{events:?}");
     }
+}
+
+#[tokio::test]
+async fn a_public_column_that_has_had_a_hidden_name_is_reported_until_the_file_lists_it() {
+    let entry = || TableConfig::new("public.person").hide(texts(&["email"]));
+    let (fixture, mut consumer) = start(&format!("{TABLE}; {INSERT}"), configure([entry()])).await;
+    for id in ["2", "3"] {
+        fixture.sql.run(SWAP).await;
+        fixture.sql.run(&format!("INSERT INTO person (id) VALUES ({id})")).await;
+        expect_no_leak(&mut consumer, id, "PRIVATE").await;
+        consumer.finish_snapshots().await;
+    }
+    let attention = consumer.list_attention().await.concat();
+    assert!(attention.contains("\"note\" has had the hidden name \"email\""), "{attention}");
+
+    let listing = configure([entry().columns(texts(&["note"]))]);
+    consumer.source.replace_tables(listing.tables).await.unwrap();
+    consumer.source.prepare().await.unwrap();
+    while consumer.replica["1"] != json!({ "id": 1, "note": "public" }) {
+        assert!(!consumer.take(1).await[0].to_string().contains("PRIVATE"));
+    }
+    consumer.finish_snapshots().await;
+    assert_eq!(consumer.list_attention().await, [""; 0]);
+}
+
+#[tokio::test]
+async fn a_hidden_column_that_is_renamed_stays_hidden_without_a_report() {
+    let entry = TableConfig::new("public.person").hide(texts(&["email"]));
+    let (fixture, mut consumer) = start(&format!("{TABLE}; {INSERT}"), configure([entry])).await;
+    fixture.sql.run("ALTER TABLE person RENAME email TO contact").await;
+    fixture.sql.run("INSERT INTO person VALUES (2, 'PRIVATE', 'later')").await;
+    expect_no_leak(&mut consumer, "2", "PRIVATE").await;
+    consumer.finish_snapshots().await;
+    assert_eq!(consumer.list_attention().await, [""; 0]);
 }
