@@ -10,7 +10,7 @@ mod lookup;
 mod new_config;
 pub(crate) mod preview;
 pub(crate) mod probe;
-#[cfg(all(test, feature = "demo"))]
+#[cfg(all(test, feature = "demo-sqlite"))]
 mod reference;
 pub(crate) mod remote;
 mod remove;
@@ -195,7 +195,8 @@ pub(crate) struct DemoArgs {
     /// Keep the data in this folder instead of a temporary one
     #[arg(long, value_name = "FOLDER")]
     pub(crate) data: Option<PathBuf>,
-    /// Also deliver to a local Service Bus emulator, and print the events that arrive there
+    /// Also deliver to a local Service Bus emulator, and print the events that arrive there. It
+    /// needs a build with the cargo feature `demo`
     #[arg(long)]
     pub(crate) servicebus: bool,
     /// Use your PostgreSQL, MySQL, SQL Server or Cosmos DB. The demo creates a schema or database
@@ -203,7 +204,8 @@ pub(crate) struct DemoArgs {
     #[arg(long, value_name = "URL", conflicts_with = "data")]
     #[arg(env = "POSTRIDER_DEMO_DATABASE", hide_env_values = true)]
     pub(crate) database: Option<String>,
-    /// Read PostgreSQL's write-ahead log into the Service Bus emulator, and offer to drop the slot
+    /// Read PostgreSQL's write-ahead log into the Service Bus emulator, and offer to drop the slot.
+    /// It needs a build with the cargo feature `demo`
     #[arg(long, requires = "database")]
     pub(crate) wal: bool,
     /// Read the feed with two readers at different cursors, and print what they read

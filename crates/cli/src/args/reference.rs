@@ -1,6 +1,6 @@
 //! Generates `docs/reference/commands.md` from the help of each command.
 //!
-//! Only the cargo feature `demo` changes the help, so every build with it renders the same page.
+//! Only the cargo feature `demo-sqlite` changes the help, so each build with it renders this page.
 
 use clap::{Command, CommandFactory};
 

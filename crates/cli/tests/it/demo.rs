@@ -66,6 +66,7 @@ fn two_demos_side_by_side_find_a_port_each() {
 }
 
 /// Contacts, relay, the local Service Bus and receivers of its sessions, all in one process.
+#[cfg(feature = "demo")]
 #[test]
 fn events_go_through_sessions_exactly_once_and_in_order() {
     let home = Home::new();
@@ -119,6 +120,7 @@ fn events_go_through_sessions_exactly_once_and_in_order() {
     }
 }
 
+#[cfg(feature = "demo")]
 #[test]
 fn the_demonstration_of_the_bus_speaks_to_people() {
     let home = Home::new();
@@ -131,4 +133,11 @@ fn the_demonstration_of_the_bus_speaks_to_people() {
     demo.send_signal(Signal::INT);
     demo.wait_for_line("each exactly once");
     assert_eq!(demo.wait_for_exit(), Some(0));
+}
+
+#[cfg(not(feature = "demo"))]
+#[test]
+fn a_build_without_the_emulator_names_the_feature_that_has_it() {
+    let demo = Home::new().postrider(&["demo", "--servicebus", "--listen", "127.0.0.1:0"]);
+    demo.expect(1).expect_stderr(&["--features demo"]);
 }

@@ -25,15 +25,15 @@ mod console;
 mod control;
 #[cfg(all(unix, feature = "postgres"))]
 mod copies;
-#[cfg(all(unix, feature = "cosmos", feature = "demo"))]
+#[cfg(all(unix, feature = "cosmos", feature = "demo-sqlite"))]
 mod cosmos;
 #[cfg(unix)]
 mod dead_letters;
-#[cfg(all(unix, feature = "demo"))]
+#[cfg(all(unix, feature = "demo-sqlite"))]
 mod demo;
-#[cfg(all(unix, feature = "demo"))]
+#[cfg(all(unix, feature = "demo-sqlite"))]
 mod demo_browser;
-#[cfg(all(unix, feature = "full"))]
+#[cfg(all(unix, feature = "full", feature = "demo"))]
 mod demo_databases;
 #[cfg(all(unix, feature = "default"))]
 mod doctor;
@@ -128,7 +128,7 @@ mod shared_clients;
 #[cfg(all(unix, feature = "postgres", feature = "webhook"))]
 mod shop;
 mod sqlite_copies;
-#[cfg(all(unix, feature = "demo", feature = "sqlserver"))]
+#[cfg(all(unix, feature = "demo-sqlite", feature = "sqlserver"))]
 mod sqlserver;
 #[cfg(all(unix, feature = "postgres", feature = "webhook"))]
 mod surfaces;

@@ -14,9 +14,7 @@ pub(super) enum Bus {}
 
 impl Bus {
     pub(super) async fn start(_: bool, _: &CancellationToken) -> Result<Self> {
-        bail!(
-            "this build has no Service Bus emulator; run `cargo run --release -- demo --servicebus`"
-        )
+        bail!("this build has no Service Bus emulator; build postrider with `--features demo`")
     }
 
     pub(super) async fn watch(&mut self, _: Arc<dyn Feed>) -> Result<()> {

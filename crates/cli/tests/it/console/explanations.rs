@@ -73,7 +73,7 @@ fn every_page_is_accessible_in_an_outage_with_10_000_dead_letters_and_long_value
     }
 }
 
-#[cfg(feature = "demo")]
+#[cfg(feature = "demo-sqlite")]
 #[test]
 #[ignore = "slow, needs: browser, node"]
 fn a_visitor_of_the_demo_sees_parking_and_requeueing() {

@@ -4,7 +4,7 @@ mod access;
 mod api;
 mod browser;
 mod cost;
-#[cfg(feature = "demo")]
+#[cfg(feature = "demo-sqlite")]
 mod demo;
 mod evidence;
 mod explanations;
