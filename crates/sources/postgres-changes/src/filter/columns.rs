@@ -1,7 +1,7 @@
 //! Tracks which columns a filter's names stand for, across migrations.
 //!
 //! Invariant: a name in the filter refers to the same column, also after a rename, until that
-//! column is dropped or the condition changes.
+//! column is dropped, the condition changes, or a person approves another column for the name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,6 +26,10 @@ pub(crate) struct FilterState {
     /// server's filter may have followed a column's rename, so the relay relies on it while this
     /// condition does not compile.
     pub(crate) is_adopted: bool,
+    /// The earlier conditions, each with the LSN at which it was replaced. A change from before that
+    /// LSN must meet them too, because it may be older than the backfill that `condition` relies on.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) replaced: Vec<(u64, Self)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,8 +43,8 @@ pub(crate) struct BoundColumn {
 
 impl FilterState {
     /// Binds the condition's names to the table's columns. Returns whether a different set of rows
-    /// may meet the filter now. A name that is not bound yet gets its `approved` column, which may
-    /// have another name by now.
+    /// may meet the filter now. A name gets its `approved` column, which may have another name by
+    /// now.
     pub(crate) fn bind(
         &mut self,
         condition: Option<&str>,
@@ -50,13 +54,16 @@ impl FilterState {
         let former = self.columns.clone();
         let mut is_changed = self.condition.as_deref() != condition;
         if is_changed {
-            *self = Self { condition: condition.map(str::to_owned), ..Self::default() };
+            let replaced = std::mem::take(&mut self.replaced);
+            *self = Self { condition: condition.map(str::to_owned), replaced, ..Self::default() };
         }
         for (name, number) in approved {
-            if let Some(column) = present.iter().find(|column| column.number == *number)
-                && self.columns.iter().all(|bound| bound.name != *name)
-            {
-                self.columns.push(BoundColumn { name: name.clone(), ..BoundColumn::new(column) });
+            let Some(column) = present.iter().find(|it| it.number == *number) else { continue };
+            let new = BoundColumn { name: name.clone(), ..BoundColumn::new(column) };
+            match self.columns.iter_mut().find(|bound| bound.name == *name) {
+                None => self.columns.push(new),
+                Some(bound) if bound.number != *number => (*bound, is_changed) = (new, true),
+                Some(_) => {}
             }
         }
         let is_named = |column: &&ColumnInfo| may_name(condition.unwrap_or(""), &column.name);
@@ -72,7 +79,8 @@ impl FilterState {
             }
         }
         // Older changes have a column's former names, so those outlast a new condition.
-        for bound in &mut self.columns {
+        let earlier = self.replaced.iter_mut().flat_map(|(_, filter)| &mut filter.columns);
+        for bound in self.columns.iter_mut().chain(earlier) {
             let name = bound.find(present).map(|column| column.name.clone());
             let same = former.iter().filter(|one| one.number == bound.number);
             let names: Vec<_> = same.flat_map(|one| one.names.clone()).chain(name).collect();
@@ -80,6 +88,11 @@ impl FilterState {
         }
         self.was_on_server &= !is_changed;
         is_changed
+    }
+
+    /// Keeps the condition for the changes that have committed before the LSN `until`.
+    pub(crate) fn keep_until(&mut self, until: u64) {
+        self.replaced.push((until, Self { replaced: Vec::new(), ..self.clone() }));
     }
 
     /// Returns the name in the condition and the present name of each renamed column.

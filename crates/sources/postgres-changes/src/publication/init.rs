@@ -86,7 +86,7 @@ async fn try_once(shared: &SharedState, rules: &Arc<TableConfigs>, actor: Actor<
     if is_relay && was_protected {
         return Ok(());
     }
-    let store = context.plan_store().await?;
+    let store = context.plan_store(false).await?;
     past::record(&context).await?;
     let mut selection = context.select_for_init().await?;
     actor.check_names(&selection, &context.exclude)?;

@@ -143,7 +143,7 @@ impl RuleContext<'_> {
     }
 
     async fn plan(&self) -> Result<Plan> {
-        let mut store = self.plan_store().await?;
+        let mut store = self.plan_store(true).await?;
         let mut selection = self.select_for_init().await?;
         let mut left_out = Vec::new();
         if self.protects() {

@@ -91,8 +91,8 @@ pub(crate) struct CheckedEntries {
 
 impl RuleContext<'_> {
     /// Checks the `[[source.table]]` rules, and returns the statements that store them; none if
-    /// they are stored already.
-    pub(crate) async fn plan_store(&self) -> Result<Vec<String>> {
+    /// they are stored already. `is_scripted` says whether they are for the script of `init --sql`.
+    pub(crate) async fn plan_store(&self, is_scripted: bool) -> Result<Vec<String>> {
         let stored = stored_rules::find(self).await?;
         let mut protected = self.check_rules(stored.as_deref(), &BTreeSet::new()).await?.protected;
         protected.ever = stored.as_ref().map(|old| old.protected.ever.clone()).unwrap_or_default();
@@ -105,7 +105,7 @@ impl RuleContext<'_> {
         if stored.is_some_and(|stored| stored.rules == rules && stored.protected == protected) {
             return Ok(Vec::new());
         }
-        Ok(stored_rules::format_store(self, &rules, &protected).into())
+        Ok(stored_rules::format_store(self, &rules, &protected, is_scripted).into())
     }
 
     /// Checks the `[[source.table]]` rules. `followed` has the names of protected columns that a

@@ -110,7 +110,7 @@ impl SharedState {
     async fn store_pending_rules(&self) -> Result<()> {
         while lock(&self.sync_state).is_pending {
             let rules = self.rules();
-            let statements = self.with_rules(&rules).plan_store().await?.join(";\n");
+            let statements = self.with_rules(&rules).plan_store(false).await?.join(";\n");
             past::record(&self.with_rules(&rules)).await?;
             opening::approve_published(&self.with_rules(&rules)).await?;
             held_back::refuse_release(&self.with_rules(&rules), |_| false).await?;
@@ -138,7 +138,7 @@ impl SharedState {
     ) -> Result<()> {
         self.config.check_tables(&tables, &exclude)?;
         let context = RuleContext { exclude: Arc::clone(&exclude), ..self.with_rules(&tables) };
-        context.plan_store().await?;
+        context.plan_store(false).await?;
         context.check_new_filters(&self.rules()).await?;
         let former = self.rules();
         let former_exclude = self.exclude();

@@ -82,6 +82,8 @@ pub(crate) struct StoredRules {
     /// The stored `[[source.table]]` rules, with only those settings that decide what is sent.
     pub(crate) tables: TableConfigs,
     pub(crate) exclude: Vec<String>,
+    /// Whether the script of `init --sql` has stored them. It withdraws no approval.
+    pub(crate) is_scripted: bool,
 }
 
 /// All names by which a table gets its `[[source.table]]` rule, or is excluded.
@@ -125,6 +127,8 @@ impl TableNames {
 struct StoredForm {
     rules: Value,
     protected: ProtectedColumns,
+    #[serde(default)]
+    is_scripted: bool,
 }
 
 pub(crate) fn hash_filter(filter: &str) -> String {
@@ -188,8 +192,10 @@ pub(crate) fn format_store(
     context: &RuleContext<'_>,
     rules: &Value,
     protected: &ProtectedColumns,
+    is_scripted: bool,
 ) -> [String; 2] {
-    let text = quote_literal(&json!({ "rules": rules, "protected": protected }).to_string());
+    let stored = json!({ "rules": rules, "protected": protected, "is_scripted": is_scripted });
+    let text = quote_literal(&stored.to_string());
     let store = [STORE, if context.protects() { "" } else { END_APPROVALS }].concat();
     [format!("SET LOCAL postrider.entries = {text}"), format_if_installed(context, &store)]
 }
@@ -236,11 +242,11 @@ pub(crate) async fn find(context: &RuleContext<'_>) -> Result<Option<Arc<StoredR
 
 impl StoredRules {
     fn parse(revision: String, text: &str) -> serde_json::Result<Self> {
-        let StoredForm { rules, protected } = serde_json::from_str(text)?;
+        let StoredForm { rules, protected, is_scripted } = serde_json::from_str(text)?;
         let entries = Vec::<Value>::deserialize(&rules["tables"])?;
         let tables = entries.iter().map(parse_entry).collect::<serde_json::Result<_>>()?;
         let exclude = Vec::deserialize(&rules["exclude"])?;
-        Ok(Self { revision, rules, protected, tables: TableConfigs(tables), exclude })
+        Ok(Self { revision, rules, protected, tables: TableConfigs(tables), exclude, is_scripted })
     }
 
     pub(crate) fn is_strict(&self) -> bool {

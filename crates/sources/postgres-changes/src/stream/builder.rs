@@ -24,7 +24,7 @@ use crate::catalog::history::{self, TableHistory};
 use crate::catalog::{PublishedTable, TableInfo};
 use crate::config::{TableConfig, TableConfigs};
 use crate::edition::Edition;
-use crate::rules::approval::opening;
+use crate::rules::approval::{opening, withdraw_approvals};
 use crate::rules::guard::{EntryUse, RuleView};
 use crate::rules::stored_rules::TableNames;
 use crate::session::output::Output;
@@ -82,6 +82,8 @@ pub(super) struct TableBuilder {
     pub(super) rules: Arc<TableConfigs>,
     /// Whether only approved columns are sent, as of the last catalog poll, if there was one.
     needs_approval: Option<bool>,
+    /// The revision of the last stored rules for whose script this stream has withdrawn approvals.
+    script_revision: String,
     edition: Edition,
     /// The topics of the captured tables, as of the last catalog poll.
     topics: TopicOwners,
@@ -103,6 +105,7 @@ impl TableBuilder {
             system,
             rules: output.shared.rules(),
             needs_approval: None,
+            script_revision: String::new(),
             edition: Edition::default(),
             topics: TopicOwners::default(),
             histories: HashMap::new(),
@@ -156,6 +159,12 @@ impl TableBuilder {
         if self.needs_approval.is_none() {
             // No `init` or `reload` may have seen these rules, or only one of an earlier release.
             opening::approve_published(&self.shared.with_rules(&rules)).await?;
+        }
+        if let Some(stored) = view.stored.as_ref().filter(|it| it.is_scripted && view.is_current)
+            && stored.revision != self.script_revision
+        {
+            Box::pin(withdraw_approvals(&self.shared.with_rules(&view.own))).await?;
+            self.script_revision.clone_from(&stored.revision);
         }
         let before = self.needs_approval.replace(needs_approval);
         let is_new = !Arc::ptr_eq(&rules, &self.rules) || before == Some(!needs_approval);

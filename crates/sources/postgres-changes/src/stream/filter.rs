@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet, VecDeque};
 
 use postrider_core::{ConsumerName, Error, Result};
 use postrider_postgres_replication::pgoutput::{Message, OldRow, Relation, decode};
-use postrider_postgres_replication::{Frame, Tuple, Value};
+use postrider_postgres_replication::{Frame, Lsn, Tuple, Value};
 use postrider_postgres_session::Connections;
 
 use super::old_rows::is_known;
@@ -168,9 +168,15 @@ pub(super) struct RowFilter {
     /// A cache of verdicts. The condition is immutable, so equal values have the same verdict.
     verdicts: HashMap<Texts, Verdict>,
     bytes: usize,
+    /// [`FilterState::replaced`], as far as those conditions fit this description.
+    replaced: Vec<(Lsn, Self)>,
 }
 
 impl RowFilter {
+    fn new(condition: Option<String>, evaluator: Evaluator) -> Self {
+        Self { condition, evaluator, verdicts: HashMap::new(), bytes: 0, replaced: Vec::new() }
+    }
+
     /// Returns whether the filter was compiled from the table's current condition.
     pub(super) fn is_for(&self, table: &Table) -> bool {
         self.condition == table.rule.filter
@@ -229,10 +235,33 @@ impl RowFilters {
         }
     }
 
-    /// Returns the verdicts for the old and new row, or `None` if the server has filtered them.
-    /// Rows that were read ahead are evaluated in the same query. The inner error says why the
-    /// stream must wait.
+    /// Returns the verdicts for the old and new row of a change that commits at the LSN `commit`, or
+    /// `None` if the server has filtered them. The inner error says why the stream must wait.
     pub(super) async fn decide(
+        &self,
+        filter: &mut RowFilter,
+        table: &Table,
+        (rows, commit): (Rows<'_>, Lsn),
+        relations: &Relations,
+        connections: &Connections,
+    ) -> Result<Result<Option<Sides<Verdict>>, String>> {
+        let mut found = self.evaluate(filter, table, rows, relations, connections).await?;
+        for (_, earlier) in filter.replaced.iter_mut().filter(|(until, _)| commit < *until) {
+            let Ok(Some(verdicts)) = &mut found else { break };
+            let others = self.evaluate(earlier, table, rows, relations, connections).await?;
+            let others = others.ok().flatten().unwrap_or_default();
+            for (verdict, other) in verdicts.iter_mut().zip(others) {
+                let may_meet = matches!(verdict, Some(Verdict::Meets | Verdict::Unknown));
+                if may_meet && other.is_some_and(|other| other != Verdict::Meets) {
+                    *verdict = other;
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Applies one condition. Rows that were read ahead are evaluated in the same query.
+    async fn evaluate(
         &self,
         filter: &mut RowFilter,
         table: &Table,
@@ -295,10 +324,21 @@ impl RowFilters {
                 }
             };
         self.is_in_use = true;
-        let condition = entry.0.filter.clone();
-        Ok(evaluator.map(|evaluator| {
-            Box::new(RowFilter { condition, evaluator, verdicts: HashMap::new(), bytes: 0 })
-        }))
+        let (rule, state) = entry;
+        let mut filter = match evaluator {
+            Ok(evaluator) => RowFilter::new(rule.filter.clone(), evaluator),
+            Err(reason) => return Ok(Err(reason)),
+        };
+        for (until, earlier) in &state.replaced {
+            let rule = TableConfig { filter: earlier.condition.clone(), ..rule.clone() };
+            // A condition does not fit the rows from after the migration that has outdated it.
+            let compiled = filter::compile(connections, (&rule, earlier), relation, current);
+            if let Ok(predicate) = compiled.await? {
+                let earlier = RowFilter::new(rule.filter, Evaluator::Relay(predicate));
+                filter.replaced.push((Lsn(*until), earlier));
+            }
+        }
+        Ok(Ok(Box::new(filter)))
     }
 }
 

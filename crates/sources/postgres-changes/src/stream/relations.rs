@@ -94,7 +94,7 @@ impl Relations {
 
     /// Makes the table's next change build the table again.
     pub(super) fn invalidate_table(&mut self, id: u32) {
-        self.by_id.entry(id).and_modify(|one| one.table = None);
+        self.by_id.entry(id).and_modify(|one| (one.table, one.filter) = (None, None));
     }
 
     /// Makes the next change of each table build that table again, and compare its schema.

@@ -68,7 +68,10 @@ impl TableTracker {
         // mix.
         successors.retain(|member| !ids.contains(&member.id));
         for (id, state) in &mut self.states {
-            state.filter.iter_mut().for_each(|filter| filter.columns.clear());
+            if let Some(filter) = &mut state.filter {
+                filter.columns.clear();
+                filter.replaced.clear();
+            }
             let name = present.iter().find(|info| info.id == *id).map(TableInfo::name);
             // A table that has the same name under its `oid` is taken to be the same table.
             if let Some(schema) = &mut state.schema

@@ -216,7 +216,7 @@ async fn a_renamed_and_retyped_column_keeps_working_in_a_backlog() {
         "INSERT INTO items VALUES (1, 1), (2, 0); ALTER TABLE items RENAME n TO m",
         "INSERT INTO items VALUES (3, 1), (4, 0); ALTER TABLE items RENAME m TO k",
         "ALTER TABLE items ALTER k TYPE numeric USING k; ALTER TABLE items RENAME TO things",
-        "ALTER TABLE things RENAME big TO n",
+        "ALTER TABLE things RENAME big TO note",
         "INSERT INTO things VALUES (5, 0, '1'), (6, 0.5, '0')",
     ] {
         fixture.sql.run(sql).await;

@@ -1,13 +1,12 @@
 //! Records the filter under which a table is approved, and the columns that its names stand for.
 //!
-//! Invariant: while the filter's text stays, only `--approve` gives a name to another column, and
-//! only if the name's own column has been dropped.
+//! Invariant: while the filter's text stays, only `--approve` gives a name to another column.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::Approvals;
+use super::{Approval, Approvals};
 use crate::catalog::TableInfo;
 use crate::config::TableConfig;
 use crate::filter::may_name;
@@ -38,45 +37,50 @@ impl Approvals {
         approved.is_some_and(|it| it.entry != rule.name) && self.find_filter(rule).is_none()
     }
 
-    /// Returns whether `new` replaces a column of the approved filter by another. Older changes may
-    /// be from before that column's backfill, so it does not tell which of their rows are private.
-    pub(super) fn is_filter_replaced(&self, new: &ApprovedFilter) -> bool {
-        let Some(old) = self.latest().and_then(|it| it.filter.as_ref()) else { return false };
-        if new.hash == old.hash {
-            old.columns.iter().any(|(name, number)| new.columns.get(name) != Some(number))
-        } else {
-            old.has_column_beyond(new) && new.has_column_beyond(old)
+    /// Returns the LSN since which the filter of `rule` is the approved one, if it is.
+    pub(crate) fn find_filter_start(&self, rule: &TableConfig) -> Option<u64> {
+        let hash = &self.find_filter(rule)?.hash;
+        let has_it = |one: &Approval| one.filter.as_ref().is_some_and(|it| it.hash == *hash);
+        self.all.iter().rev().take_while(|(_, one)| has_it(one)).last().map(|(at, _)| *at)
+    }
+
+    /// Returns whether the filter of `new` has another column in place of one that was dropped, or
+    /// has lost its name. Older changes may be from before that column's backfill, and the former
+    /// filter can't be relied on either, so nothing tells which of their rows are private.
+    pub(super) fn is_filter_replaced(&self, new: &Approval) -> bool {
+        let filters = self.latest().and_then(|it| it.filter.as_ref()).zip(new.filter.as_ref());
+        let Some((old, filter)) = filters else { return false };
+        if filter.hash == old.hash {
+            return old.columns.iter().any(|(name, at)| filter.columns.get(name) != Some(at));
         }
+        let is_dropped = |at: &i16| !new.has_in_shape(*at) && filter.find_name(*at).is_none();
+        old.columns.values().any(is_dropped)
+            && filter.columns.values().any(|at| old.find_name(*at).is_none())
     }
 }
 
 impl ApprovedFilter {
-    /// Returns the rule's filter, if it has one. A name goes on following its renamed column.
+    /// Returns the rule's filter, if it has one. A name that no column has now goes on following its
+    /// renamed column.
     pub(super) fn new(info: &TableInfo, rule: &TableConfig, old: &Approvals) -> Option<Self> {
         let condition = rule.filter.as_deref()?;
         let mut columns = old.find_filter(rule).map(|old| old.columns.clone()).unwrap_or_default();
-        for column in info.columns.iter().filter(|it| may_name(condition, &it.name)) {
-            if !columns.get(&column.name).is_some_and(|number| has_number(info, *number)) {
-                columns.insert(column.name.clone(), column.number);
-            }
-        }
+        let named = info.columns.iter().filter(|it| may_name(condition, &it.name));
+        columns.extend(named.map(|column| (column.name.clone(), column.number)));
         Some(Self { entry: rule.name.clone(), hash: hash_filter(condition), columns })
     }
 
-    /// Returns whether one of the filter's columns has been dropped, and another has its name.
+    /// Returns whether another column has taken one of the filter's names. Either of the two may be
+    /// the one that the application now keeps up to date.
     pub(crate) fn is_displaced(&self, info: &TableInfo) -> bool {
-        let mut gone = self.columns.iter().filter(|(_, number)| !has_number(info, **number));
-        gone.any(|(name, _)| info.find_column(name).is_some())
+        let mut all = self.columns.iter();
+        all.any(|(name, number)| info.find_column(name).is_some_and(|it| it.number != *number))
     }
 
     /// Takes the columns of `old` if that is the same filter.
     pub(super) fn keep_columns(&mut self, old: Option<&Self>) {
         let same = old.filter(|old| old.hash == self.hash);
         self.columns.extend(same.into_iter().flat_map(|old| old.columns.clone()));
-    }
-
-    fn has_column_beyond(&self, other: &Self) -> bool {
-        self.columns.values().any(|number| other.find_name(*number).is_none())
     }
 
     pub(super) fn find_name(&self, number: i16) -> Option<&String> {
@@ -89,8 +93,4 @@ impl ApprovedFilter {
         new.columns.values_mut().for_each(|number| *number = find(*number).unwrap_or(0));
         new
     }
-}
-
-fn has_number(info: &TableInfo, number: i16) -> bool {
-    info.columns.iter().any(|column| column.number == number)
 }

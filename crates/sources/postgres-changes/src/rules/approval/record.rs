@@ -281,7 +281,7 @@ impl Approvals {
         if let Some(old) = self.latest() {
             // A name is new only once, so a file that is rolled back and forward approves nothing.
             new.named.iter_mut().for_each(|all| all.extend(old.named.iter().flatten().cloned()));
-            let has_other_rows = new.filter.as_ref().is_some_and(|it| self.is_filter_replaced(it));
+            let has_other_rows = self.is_filter_replaced(&new);
             for column in &new.columns {
                 let is_kept = new.continues(old, column) && !has_other_rows;
                 if let Some(start) = if is_kept { old.starts.get(&column.0) } else { Some(&at) } {

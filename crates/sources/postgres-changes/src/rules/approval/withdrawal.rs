@@ -1,4 +1,4 @@
-//! Withdraws approvals before `init` or `reload` stores new rules.
+//! Withdraws approvals before `init` or `reload` stores new rules, or after a script has.
 //!
 //! Invariant: what the stored rules no longer send is no longer approved, so an older file can't
 //! send it again. A column that was approved as a hash is not approved in clear text. A table that

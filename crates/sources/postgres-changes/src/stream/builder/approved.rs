@@ -127,17 +127,20 @@ impl TableBuilder {
         }
     }
 
-    /// Returns the number of the column that each name in the rule's filter was approved for.
-    pub(in crate::stream) async fn list_filter_columns(
+    /// Returns the number of the column that each name in the rule's filter was approved for, and
+    /// the LSN since which that filter is the approved one, if it is.
+    pub(in crate::stream) async fn find_approved_filter(
         &self,
         id: u32,
         rule: &TableConfig,
-    ) -> Result<BTreeMap<String, i16>> {
+    ) -> Result<(BTreeMap<String, i16>, Option<u64>)> {
         if rule.filter.is_none() {
-            return Ok(BTreeMap::new());
+            return Ok(Default::default());
         }
-        let approvals = self.inherit_approval(id, &self.load_history(id).await?).await?;
-        Ok(approvals.find_filter(rule).map(|it| it.columns.clone()).unwrap_or_default())
+        let history = self.load_history(id).await?;
+        let approvals = self.inherit_approval(id, &history).await?;
+        let columns = approvals.find_filter(rule).map(|it| it.columns.clone()).unwrap_or_default();
+        Ok((columns, history.find_approvals().find_filter_start(rule)))
     }
 
     /// Returns the table's approvals. A partition that is sent under its own name first gets those

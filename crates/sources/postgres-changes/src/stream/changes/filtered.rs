@@ -173,9 +173,10 @@ impl Stream<'_> {
                 Err(reason) => return Ok(Err(reason)),
             },
         };
+        let change = (rows, self.log.transaction()?.commit);
         let Self { shared, filters, relations, .. } = self;
         let connections = shared.store.connections();
-        let verdicts = filters.decide(&mut filter, table, rows, relations, connections).await?;
+        let verdicts = filters.decide(&mut filter, table, change, relations, connections).await?;
         if verdicts.is_ok() {
             relations.keep_filter(table.id, filter);
         }

@@ -9,6 +9,7 @@ use postrider_core::Result;
 use crate::catalog::{ColumnInfo, PublishedTable, TableInfo};
 use crate::config::{SnapshotMode, TableConfig};
 use crate::filter::{self, FilterState};
+use crate::rules::approval::opening::read_log_end;
 use crate::session::state::TableState;
 use crate::stream::Stream;
 
@@ -20,23 +21,33 @@ struct Binding {
 }
 
 /// Returns whether the stored filter has the rule's condition, and was resolved against the table's
-/// present definition.
-fn is_bound(state: &TableState, rule: &TableConfig, member: &PublishedTable) -> bool {
+/// present definition and its approval from the LSN `approved_at`.
+fn is_bound(
+    state: &TableState,
+    rule: &TableConfig,
+    member: &PublishedTable,
+    approved_at: u64,
+) -> bool {
     let has_condition = state.filter.as_ref().is_some_and(|old| old.condition == rule.filter);
     let has_definition = state.membership.is_some() && state.definition == member.definition;
-    has_condition && (rule.filter.is_none() || has_definition)
+    has_condition && (rule.filter.is_none() || has_definition && state.approved_at == approved_at)
 }
 
 /// Resolves the rule's filter. `approved` has the columns with which it was approved.
-/// `is_on_server` says whether the publication has a row filter now.
+/// `is_on_server` says whether the publication has a row filter now. `replaced_at` is the LSN at which
+/// the rule's filter has replaced another, if it has.
 fn decide_binding(
     state: &TableState,
     rule: &TableConfig,
     (present, approved): (&[ColumnInfo], &BTreeMap<String, i16>),
     is_on_server: bool,
+    replaced_at: Option<u64>,
 ) -> Binding {
     let is_captured = state.membership.is_some();
     let mut filter = state.filter.clone().unwrap_or_default();
+    if let Some(until) = replaced_at {
+        filter.keep_until(until);
+    }
     let is_changed = filter.bind(rule.filter.as_deref(), present, approved);
     filter.was_on_server |= is_on_server;
     if state.filter.is_some() {
@@ -53,9 +64,11 @@ impl Stream<'_> {
     /// Resolves the column names in the table's filter again if the filter or the table's
     /// definition has changed.
     pub(super) async fn follow_filter(&mut self, member: &PublishedTable) -> Result<()> {
+        self.forget_replaced_filters(member.id);
         let states = &self.tables.states;
         let Some(rule) = self.builder.find_member_rule(states, member) else { return Ok(()) };
-        if states.get(&member.id).is_some_and(|state| is_bound(state, &rule, member)) {
+        let approved_at = self.builder.find_last_start(member.id);
+        if states.get(&member.id).is_some_and(|it| is_bound(it, &rule, member, approved_at)) {
             return Ok(());
         }
         let rule = rule.into_owned();
@@ -64,6 +77,16 @@ impl Stream<'_> {
             None => None,
         };
         self.bind_filter(member.id, &rule, current.as_ref()).await.map(drop)
+    }
+
+    /// Forgets each earlier condition once the consumer has had all changes from its time.
+    fn forget_replaced_filters(&mut self, id: u32) {
+        let filter = self.tables.states.get_mut(&id).and_then(|state| state.filter.as_mut());
+        let Some(FilterState { replaced, .. }) = filter else { return };
+        let passed = self.pages.position.lsn.0;
+        if replaced.extract_if(.., |(until, _)| *until <= passed).count() > 0 {
+            self.save(id);
+        }
     }
 
     /// Stores which columns the filter names, and starts a snapshot if other rows may meet it now.
@@ -78,10 +101,17 @@ impl Stream<'_> {
             None => false,
         };
         let present = current.map_or(&[][..], |info| &info.columns);
-        let approved = self.builder.list_filter_columns(id, rule).await?;
+        let (approved, since) = self.builder.find_approved_filter(id, rule).await?;
+        let stored = self.tables.states.get(&id).and_then(|it| it.filter.as_ref());
+        let conditions = stored.and_then(|it| it.condition.as_ref()).zip(rule.filter.as_ref());
+        let replaced_at = match since {
+            _ if conditions.is_none_or(|(old, new)| old == new) => None,
+            Some(since) => Some(since),
+            None => Some(read_log_end(self.shared.store.connections()).await?),
+        };
         let state = self.tables.state_mut(id);
         let Binding { filter, selects_other_rows } =
-            decide_binding(state, rule, (present, &approved), is_on_server);
+            decide_binding(state, rule, (present, &approved), is_on_server, replaced_at);
         if state.filter.as_ref() == Some(&filter) {
             return Ok(filter);
         }

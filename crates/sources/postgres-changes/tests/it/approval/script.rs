@@ -47,3 +47,17 @@ async fn a_later_script_approves_only_a_table_that_it_names_for_the_first_time()
     assert!(attention.contains("--approve public.vault"), "{attention}");
     assert!(!attention.contains("--approve public.note"), "{attention}");
 }
+
+#[tokio::test]
+async fn a_column_that_a_script_has_hidden_waits_after_the_file_is_rolled_back() {
+    let (fixture, mut consumer) = start(PERSON, configure_hiding()).await;
+    let stricter = configure([TableConfig::new("public.*").hide(texts(&["password", "name"]))]);
+    for (config, id) in [(stricter, "2"), (configure_hiding(), "3")] {
+        consumer.kill();
+        fixture.sql.run(&format_script(&fixture, &config).await).await;
+        consumer.source = fixture.open(config).await;
+        fixture.sql.run(&format!("INSERT INTO person VALUES ({id}, 'PRIVATE')")).await;
+        expect_no_leak(&mut consumer, id, "PRIVATE").await;
+    }
+    assert!(consumer.list_attention().await.concat().contains("[\"name\"]"));
+}
