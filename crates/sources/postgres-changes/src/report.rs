@@ -350,7 +350,9 @@ async fn advise_on_tables(
     let rules = shared.rules();
     let selection = shared.with_rules(&rules).select(Scope::All).await?;
     for table in selection.list_uncaptured(shared, &rules) {
-        let is_lasting = table.problem.code == Some(codes::TABLES_SKIPPED);
+        // A consumer that has had a table of this name still expects its events.
+        let is_lasting = table.problem.code == Some(codes::TABLES_SKIPPED)
+            && sinks.iter().all(|sink| !sink.captured.contains(&table.table));
         if is_lasting { &mut advice.weaker } else { &mut advice.attention }.push(table.problem);
     }
     // A source whose approvals have yet to start gets them for all that it publishes.

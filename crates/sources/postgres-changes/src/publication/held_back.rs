@@ -13,7 +13,7 @@ use crate::config::TableConfigs;
 use crate::publication::comparison::Scope;
 use crate::publication::matched::MatchedTable;
 use crate::publication::selection::ChosenTable;
-use crate::rules::approval::opening::{self, NamedTables};
+use crate::rules::approval::opening::NamedTables;
 use crate::rules::approval::{self, Approval};
 use crate::rules::{is_any_like, stored_rules};
 use crate::shared::{RuleContext, SharedState};
@@ -54,7 +54,6 @@ pub(crate) async fn refuse_release(
     let Some(stored) = stored.filter(|it| it.protects() && !context.protects()) else {
         return Ok(());
     };
-    opening::approve_published(context).await?;
     for table in context.select(Scope::All).await?.matched {
         let name = table.info.name();
         let rule = stored.tables.find(&[&name]).filter(|_| !is_any_like(&stored.exclude, &name));

@@ -90,11 +90,11 @@ async fn try_once(shared: &SharedState, rules: &Arc<TableConfigs>, actor: Actor<
     past::record(&context).await?;
     let mut selection = context.select_for_init().await?;
     actor.check_names(&selection, &context.exclude)?;
+    opening::approve_published(&context).await?;
     held_back::refuse_release(&context, |table| actor.approves(table)).await?;
     let mut approvals = Vec::new();
     let mut named = None;
     if context.protects() {
-        opening::approve_published(&context).await?;
         approval::withdraw_approvals(&context).await?;
         selection = context.select_for_init().await?;
         let known = NamedTables::read(&context).await?;

@@ -10,7 +10,7 @@ use postrider_store_postgres::tables::build_names;
 
 use crate::config::{ChangesConfig, PartitionName};
 use crate::publication::comparison::Selection;
-use crate::publication::held_back::Approver;
+use crate::publication::held_back::{Approver, refuse_release};
 use crate::publication::matched::MatchedTable;
 use crate::publication::member::{self, Transition};
 use crate::publication::script::Script;
@@ -145,6 +145,7 @@ impl RuleContext<'_> {
     async fn plan(&self) -> Result<Plan> {
         let mut store = self.plan_store(true).await?;
         let mut selection = self.select_for_init().await?;
+        refuse_release(self, |_| false).await?;
         let mut left_out = Vec::new();
         if self.protects() {
             store.extend(self.plan_approvals(&mut selection.matched, &mut left_out).await?);

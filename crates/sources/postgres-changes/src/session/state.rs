@@ -47,6 +47,8 @@ pub(crate) struct TableState {
     pub(crate) approved: Option<BTreeSet<i16>>,
     /// The LSN from which the newest of those columns is approved.
     pub(crate) approved_at: u64,
+    /// The log's end when a catalog poll last found that no approval is needed any more.
+    pub(crate) approved_until: u64,
     /// The position at which the columns or the format of the table's key last changed. Older keys
     /// in `change_key` have the former columns or format.
     pub(crate) key_since: Option<Position>,

@@ -330,7 +330,7 @@ impl TableBuilder {
         let columns = own.iter().flat_map(|own| &own.columns);
         let columns = columns.map(|(number, column)| (*number, column.name.clone())).collect();
         let key = seen.map(|seen| seen.key.clone()).unwrap_or_default();
-        TablePast { schema, protected, key, columns }
+        TablePast { schema, protected, key, columns, approved: None }
     }
 
     /// Builds a table as the catalog describes it. Returns `None` if no `[[source.table]]` rule
@@ -376,7 +376,15 @@ impl TableBuilder {
         let Some(rule) = names.find_unless_excluded(&self.rules, &self.shared.exclude()) else {
             return Ok(BuiltTable::default());
         };
-        let past = self.find_past(states, relation.id, &names, history);
+        let mut past = self.find_past(states, relation.id, &names, history);
+        // People end the protection once the private columns are dropped. Older changes have them.
+        if let (Origin::Log { commit }, Some(state)) =
+            (description.origin, states.get(&relation.id))
+            && !self.needs_approval()
+            && (state.approved.is_some() || commit.0 < state.approved_until)
+        {
+            past.approved = Some(history.find_approvals().list_names());
+        }
         let table =
             Table::build((&self.shared, &self.edition), relation, current, &rule, &past).await?;
         let built = if self.needs_approval() {

@@ -82,7 +82,7 @@ impl Stream<'_> {
 
         // 5. Find the tables that send other columns now. That needs the columns from phase 4.
         self.follow_column_lists(&captured);
-        self.follow_approvals(&captured);
+        self.follow_approvals(&captured, reading.end);
 
         // 6. Stop capturing all other tables, so that phase 7 starts no snapshot of them.
         self.release_other_tables(&captured, reading.end).await?;

@@ -4,8 +4,8 @@
 //! changes still have the column, and the log gives no column numbers by which it could be
 //! recognised.
 //!
-//! Invariant: a column that is gone is hidden if a rule ever protected its name, or if it may be a
-//! protected column under another name.
+//! Invariant: a column that is gone is hidden if a rule ever protected its name, if it may be a
+//! protected column under another name, or if it needed an approval and never had one.
 
 use std::collections::BTreeSet;
 
@@ -28,6 +28,8 @@ pub(crate) struct TablePast {
     pub(crate) key: Vec<String>,
     /// The table's columns at the last catalog poll.
     pub(crate) columns: Vec<Column>,
+    /// The names that were approved, if the rows are from before the file ceased to protect anything.
+    pub(crate) approved: Option<BTreeSet<String>>,
 }
 
 impl TablePast {
@@ -59,8 +61,9 @@ impl TablePast {
             // A column that was never sent may be the protected column that `relation` lacks.
             let was_sent =
                 sent.is_some_and(|sent| sent.columns.iter().any(|(old, ..)| old == name));
-            let may_be_renamed = lacks_protected && !was_sent && !new.key.contains(name);
-            if was_protected || may_be_renamed {
+            let is_unapproved = self.approved.as_ref().is_some_and(|all| !all.contains(name));
+            let is_unknown = !was_sent && !new.key.contains(name);
+            if was_protected || is_unknown && (lacks_protected || is_unapproved) {
                 new.maybe_renamed.push(name.clone());
             }
         }

@@ -221,6 +221,11 @@ impl Approvals {
         self.latest().map(Approval::list_numbers).unwrap_or_default()
     }
 
+    /// Returns the names under which the columns were last approved.
+    pub(crate) fn list_names(&self) -> BTreeSet<String> {
+        self.latest().iter().flat_map(|it| &it.columns).map(|(_, name)| name.clone()).collect()
+    }
+
     /// Returns the columns that are approved now, but only as hashes.
     pub(crate) fn list_hashed(&self) -> BTreeSet<i16> {
         self.latest().map(Approval::list_hashed).unwrap_or_default()

@@ -168,7 +168,7 @@ impl Stream<'_> {
     }
 
     /// Records each table's approved columns. The consumer's copy lacks those that are new.
-    pub(super) fn follow_approvals(&mut self, captured: &[PublishedTable]) {
+    pub(super) fn follow_approvals(&mut self, captured: &[PublishedTable], end: Lsn) {
         for member in captured {
             let now = self.builder.list_approved(member.id);
             let last_start = self.builder.find_last_start(member.id);
@@ -181,6 +181,9 @@ impl Stream<'_> {
                 now.as_ref().map_or(count > before.len(), |now| !now.is_subset(before))
                     || last_start > state.approved_at
             });
+            if now.is_none() {
+                state.approved_until = end.0;
+            }
             (state.approved, state.approved_at) = (now, last_start);
             if has_more {
                 let Self { tables, snapshots, pages, .. } = self;

@@ -61,3 +61,14 @@ async fn a_column_that_a_script_has_hidden_waits_after_the_file_is_rolled_back()
     }
     assert!(consumer.list_attention().await.concat().contains("[\"name\"]"));
 }
+
+#[tokio::test]
+async fn no_script_ends_the_protection_while_a_column_waits() {
+    let (fixture, _consumer) = start(PERSON, configure_hiding()).await;
+    let lax = configure([TableConfig::new("public.*")]);
+    assert_ne!(format_script(&fixture, &lax).await, "");
+    fixture.sql.run("ALTER TABLE person ADD digest text").await;
+    let database = PostgresConfig::new(fixture.database.url());
+    let error = plan_tables(&database, &lax).await.unwrap_err().chain();
+    assert!(error.contains("[\"digest\"]"), "{error}");
+}

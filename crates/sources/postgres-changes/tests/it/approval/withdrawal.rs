@@ -229,3 +229,26 @@ async fn rolling_the_file_back_and_forward_approves_nothing() {
     assert!(attention.contains("[\"name\"]"), "{attention}");
     assert!(attention.contains("\"public.note\" is held back"), "{attention}");
 }
+
+#[tokio::test]
+async fn a_private_column_that_was_dropped_stays_out_when_the_protection_ends() {
+    let entry = || TableConfig::new("public.person");
+    let (fixture, mut consumer) =
+        start(PERSON, configure([entry().columns(texts(&["name"]))])).await;
+    consumer.kill();
+    fixture.sql.run("INSERT INTO person VALUES (2, 'Bob', 'PRIVATE')").await;
+    fixture.sql.run("ALTER TABLE person DROP password").await;
+    consumer.source.replace_tables(configure([entry()]).tables).await.unwrap();
+    assert_eq!(consumer.take(1).await[0]["after"], json!({"id": 2, "name": "Bob"}));
+}
+
+#[tokio::test]
+async fn an_excluded_table_that_takes_a_captured_name_needs_attention() {
+    let config = configure_hiding().exclude(texts(&["public.*_new"]));
+    let (fixture, consumer) = start(PERSON, config).await;
+    fixture.sql.run("CREATE TABLE person_new (LIKE person INCLUDING ALL)").await;
+    consumer.source.prepare().await.unwrap();
+    assert_eq!(consumer.list_attention().await, [""; 0]);
+    fixture.sql.run("DROP TABLE person; ALTER TABLE person_new RENAME TO person").await;
+    assert!(consumer.list_attention().await.concat().contains("\"public.person\""));
+}
