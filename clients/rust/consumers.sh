@@ -9,9 +9,9 @@ name = "consumer"
 path = "consumer.rs"
 [dependencies]
 postrider-app = { path = "$SOURCE/../../crates/client/app", features = ["sqlx"] }
-async-nats = { version = "0.51", default-features = false, features = ["jetstream", "server_2_10"] }
+async-nats = { version = "0.53", default-features = false, features = ["jetstream", "server_2_10"] }
 futures-util = "0.3"
-rdkafka = { version = "0.39", features = ["zstd"] }
+rdkafka = { version = "0.40", features = ["zstd"] }
 sqlx = { version = "0.9", default-features = false, features = ["postgres", "runtime-tokio"] }
 tokio = { version = "1", features = ["macros", "rt-multi-thread", "signal"] }
 [lints.rust]
