@@ -68,9 +68,9 @@ impl Stream<'_> {
         let listing = Listing { member, publication, history, has_gap };
         let change = decide_listing(state, &listing, &self.shared.config);
 
-        // The log lacks the deletes of a partition from while it was detached.
-        let was_released = state.membership.is_none() && state.list_names().next().is_some();
-        state.needs_truncate |= was_released && member.name != member.root;
+        // The consumer lacks the deletes from while the table was excluded, unpublished or detached.
+        let was_captured = state.metadata.is_some() || !state.former_names.is_empty();
+        state.needs_truncate |= was_captured && state.membership.is_none();
 
         let ownership = publication.map(|one| one.now).or(state.ownership);
         let has_same_versions =

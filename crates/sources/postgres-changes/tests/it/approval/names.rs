@@ -160,7 +160,7 @@ async fn a_public_column_that_has_had_a_hidden_name_is_reported_until_the_file_l
 
 #[tokio::test]
 async fn a_hidden_column_that_is_renamed_stays_hidden_without_a_report() {
-    let entry = TableConfig::new("public.person").hide(texts(&["email"]));
+    let entry = TableConfig::new("public.*").hide(texts(&["email"]));
     let (fixture, mut consumer) = start(&format!("{TABLE}; {INSERT}"), configure([entry])).await;
     fixture.sql.run("ALTER TABLE person RENAME email TO contact").await;
     fixture.sql.run("INSERT INTO person VALUES (2, 'PRIVATE', 'later')").await;

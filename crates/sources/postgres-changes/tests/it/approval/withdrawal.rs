@@ -252,3 +252,22 @@ async fn an_excluded_table_that_takes_a_captured_name_needs_attention() {
     fixture.sql.run("DROP TABLE person; ALTER TABLE person_new RENAME TO person").await;
     assert!(consumer.list_attention().await.concat().contains("\"public.person\""));
 }
+
+#[tokio::test]
+async fn a_table_that_returns_after_an_exclusion_leaves_no_deleted_row_in_the_copy() {
+    let tables = format!("{PERSON}; CREATE TABLE note (id int PRIMARY KEY, password text)");
+    let (fixture, mut consumer) = start(&tables, configure_hiding()).await;
+    let excluding = configure_hiding().exclude(texts(&["public.person"]));
+    for (config, sql, id) in [
+        (excluding, "DELETE FROM person; INSERT INTO note VALUES (7)", "7"),
+        (configure_hiding(), "INSERT INTO person VALUES (2)", "2"),
+    ] {
+        consumer.kill();
+        consumer.source = fixture.open(config).await;
+        approve_all(&consumer.source).await;
+        fixture.sql.run(sql).await;
+        expect_no_leak(&mut consumer, id, "hunter2").await;
+    }
+    consumer.finish_snapshots().await;
+    assert!(!consumer.replica.contains_key("1"), "{:?}", consumer.replica);
+}
