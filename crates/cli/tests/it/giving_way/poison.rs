@@ -118,7 +118,7 @@ fn a_relay_with_a_refused_token_hands_over_with_only_three_events() {
     let shop = Shop::create(&server, "shop", FEED);
     let arrivals = Arrivals::default();
     let endpoints = [(); 2].map(|()| Endpoint::start(arrivals.clone()));
-    let relays = start_group(&shop, endpoints.each_ref().map(|one| one.describe_sink("billing")));
+    let relays = start_group(&shop, endpoints.each_ref().map(|one| one.describe_way("billing")));
     let (idle, numbers) = find_idle_keys::<3>(&shop, &relays, &arrivals);
     endpoints[idle].set_answer(Answer::Refuse(401));
     for number in numbers {
