@@ -64,7 +64,7 @@ fn find_holder(shop: &Shop<'_>, relays: &[Relay], key: &str) -> usize {
     relays.iter().position(|relay| lease.contains(&relay.read_id())).expect("a holder")
 }
 
-/// Returns the relay that does not get the key `k1`, and the numbers of `N` poison keys that it gets.
+/// Returns the relay that does not get the key `k1`, and the numbers of `N` of its poison keys.
 fn find_idle_keys<const N: usize>(
     shop: &Shop<'_>,
     relays: &[Relay; 2],

@@ -26,8 +26,8 @@ pub(crate) struct FilterState {
     /// server's filter may have followed a column's rename, so the relay relies on it while this
     /// condition does not compile.
     pub(crate) is_adopted: bool,
-    /// The earlier conditions, each with the LSN at which it was replaced. A change from before that
-    /// LSN must meet them too, because it may be older than the backfill that `condition` relies on.
+    /// The earlier conditions, each with the LSN at which it was replaced. A change from before
+    /// that LSN must meet them too, because it may precede a backfill that `condition` relies on.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) replaced: Vec<(u64, Self)>,
 }

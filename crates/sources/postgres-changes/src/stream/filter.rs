@@ -235,8 +235,8 @@ impl RowFilters {
         }
     }
 
-    /// Returns the verdicts for the old and new row of a change that commits at the LSN `commit`, or
-    /// `None` if the server has filtered them. The inner error says why the stream must wait.
+    /// Returns the verdicts for the old and new row of a change that commits at the LSN `commit`,
+    /// or `None` if the server has filtered them. The inner error says why the stream must wait.
     pub(super) async fn decide(
         &self,
         filter: &mut RowFilter,

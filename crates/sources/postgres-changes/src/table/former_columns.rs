@@ -28,7 +28,7 @@ pub(crate) struct TablePast {
     pub(crate) key: Vec<String>,
     /// The table's columns at the last catalog poll.
     pub(crate) columns: Vec<Column>,
-    /// The names that were approved, if the rows are from before the file ceased to protect anything.
+    /// The approved names, if the rows are from before the file ceased to protect anything.
     pub(crate) approved: Option<BTreeSet<String>>,
 }
 

@@ -60,8 +60,8 @@ impl Approvals {
 }
 
 impl ApprovedFilter {
-    /// Returns the rule's filter, if it has one. A name that no column has now goes on following its
-    /// renamed column.
+    /// Returns the rule's filter, if it has one. A name that no column has now goes on following
+    /// its renamed column.
     pub(super) fn new(info: &TableInfo, rule: &TableConfig, old: &Approvals) -> Option<Self> {
         let condition = rule.filter.as_deref()?;
         let mut columns = old.find_filter(rule).map(|old| old.columns.clone()).unwrap_or_default();

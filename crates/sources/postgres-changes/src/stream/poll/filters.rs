@@ -34,8 +34,8 @@ fn is_bound(
 }
 
 /// Resolves the rule's filter. `approved` has the columns with which it was approved.
-/// `is_on_server` says whether the publication has a row filter now. `replaced_at` is the LSN at which
-/// the rule's filter has replaced another, if it has.
+/// `is_on_server` says whether the publication has a row filter now. `replaced_at` is the LSN at
+/// which the rule's filter has replaced another, if it has.
 fn decide_binding(
     state: &TableState,
     rule: &TableConfig,

@@ -68,7 +68,7 @@ impl Stream<'_> {
         let listing = Listing { member, publication, history, has_gap };
         let change = decide_listing(state, &listing, &self.shared.config);
 
-        // The consumer lacks the deletes from while the table was excluded, unpublished or detached.
+        // The copy lacks the deletes from while the table was excluded, unpublished or detached.
         let was_captured = state.metadata.is_some() || !state.former_names.is_empty();
         state.needs_truncate |= was_captured && state.membership.is_none();
 
