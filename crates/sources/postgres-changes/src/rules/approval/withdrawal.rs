@@ -11,26 +11,33 @@ use crate::catalog::{self, history};
 use crate::config::TableConfig;
 use crate::edition::Edition;
 use crate::publication::{member, selection};
+use crate::rules::entry_checks::list_tables;
+use crate::rules::is_any_like;
 use crate::rules::matching::is_excluded;
 use crate::rules::stored_rules::hash_filter;
 use crate::shared::RuleContext;
 
-/// Narrows the approval of each published table to what the rules send of it.
+/// Narrows the approval of each published or excluded table to what the rules send of it.
 pub(crate) async fn withdraw_approvals(context: &RuleContext<'_>) -> Result<()> {
     let RuleContext { connections, names, config, rules, .. } = *context;
     if !context.protects() {
         return Ok(());
     }
     let publications = config.list_publications();
-    let ids = Vec::from_iter(member::list_present(connections, &publications).await?.into_keys());
+    let mut ids =
+        Vec::from_iter(member::list_present(connections, &publications).await?.into_keys());
+    // A script has already taken the excluded tables out of the publications.
+    let mut excluded = list_tables(context).await?;
+    excluded.retain(|it| is_any_like(&context.exclude, &it.name) && !ids.contains(&it.id));
+    ids.extend(excluded.iter().map(|table| table.id));
     let (chosen, _) =
         selection::choose(context, Some(names), &Edition::read(context).await?).await?;
     let histories = history::read(connections, Some(names), &ids).await?;
-    let published = catalog::describe(connections, &ids, &publications).await?;
+    let tables = catalog::describe(connections, &ids, &publications).await?;
     let at = opening::read_log_end(connections).await?;
     let any_rule = TableConfig::new("*.*");
     let mut approvals = Vec::new();
-    for info in &published {
+    for info in &tables {
         let Some(history) = histories.get(&info.id) else { continue };
         let chosen = chosen.get(&info.id);
         let is_exact = chosen.is_some_and(|it| it.is_exact);

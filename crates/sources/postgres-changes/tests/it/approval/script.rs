@@ -72,3 +72,19 @@ async fn no_script_ends_the_protection_while_a_column_waits() {
     let error = plan_tables(&database, &lax).await.unwrap_err().chain();
     assert!(error.contains("[\"digest\"]"), "{error}");
 }
+
+#[tokio::test]
+async fn a_table_that_a_script_has_excluded_waits_after_the_file_is_rolled_back() {
+    let tables = format!("{PERSON}; CREATE TABLE note (id int PRIMARY KEY, body text)");
+    let (fixture, mut consumer) = start(&tables, configure_hiding()).await;
+    let excluding = configure_hiding().exclude(texts(&["public.note"]));
+    for (config, id) in [(excluding, "2"), (configure_hiding(), "3")] {
+        consumer.kill();
+        fixture.sql.run(&format_script(&fixture, &config).await).await;
+        consumer.source = fixture.open(config).await;
+        let note = format!("INSERT INTO note VALUES (1{id}, 'PRIVATE')");
+        fixture.sql.run(&format!("{note}; INSERT INTO person VALUES ({id})")).await;
+        expect_no_leak(&mut consumer, id, "PRIVATE").await;
+    }
+    assert!(consumer.list_attention().await.concat().contains("--approve public.note"));
+}
