@@ -113,7 +113,7 @@ impl Relations {
     /// Returns whether the table is built and has no filter.
     pub(super) fn is_unfiltered(&self, id: u32) -> bool {
         let built = self.by_id.get(&id).and_then(|one| one.table.as_ref());
-        built.is_some_and(|table| table.as_ref().is_none_or(|table| table.rule.filter.is_none()))
+        built.is_some_and(|table| table.as_ref().is_some_and(|it| it.rule.filter.is_none()))
     }
 
     pub(super) fn take_filter(&mut self, id: u32) -> Option<Box<RowFilter>> {
